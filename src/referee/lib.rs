@@ -80,6 +80,7 @@ pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, Jeps
 pub use quorate_check::{CheckResult, export};
 
 pub use crate::analysis::impact::{Downtime, LatencyChange, LockImpact, LostWrites, PlaceImpact};
+pub use crate::analysis::ops::OpIndex;
 pub use crate::analysis::words::plural;
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results,

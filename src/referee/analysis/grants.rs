@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use quorate_api::NodeId;
 
 use super::faults::Span;
-use super::ops::ClientOp;
+use super::ops::{self, ClientOp, OpIndex};
 use crate::shared::history::{EndResult, FailureCause, Operation, RegisterResult};
 use crate::shared::leases::LeaseHistories;
 
@@ -22,8 +22,7 @@ pub struct GrantRequest<'a> {
     /// None if the request has no response, or the system has no fencing tokens.
     pub token: Option<&'a str>,
     pub lease: Option<&'a str>,
-    /// Index of the request in the timeline's `ops`.
-    pub call: usize,
+    pub call: OpIndex,
     pub home: NodeId,
     /// Period in which the grant was created, if it was.
     pub span: Span,
@@ -38,8 +37,7 @@ pub struct AckedGrant<'a> {
     pub owner: &'a str,
     pub token: &'a str,
     pub node: Option<NodeId>,
-    /// Index of the operation in the timeline's `ops`.
-    pub op: usize,
+    pub op: OpIndex,
     pub invoked: u64,
     pub acked: u64,
     /// False if the client already held the name, from an earlier request that got no response.
@@ -60,7 +58,7 @@ pub struct GrantEnd<'a> {
     /// nothing, not even a later grant.
     pub came_late: bool,
     pub node: NodeId,
-    pub call: usize,
+    pub call: OpIndex,
     /// Period in which the request took effect, if it did.
     pub span: Span,
     pub acked: Option<u64>,
@@ -82,7 +80,7 @@ pub enum EndTarget<'a> {
 impl<'a> GrantEnd<'a> {
     pub fn new(
         ops: &[ClientOp],
-        call: usize,
+        call: OpIndex,
         key: &'a str,
         member: Option<&'a str>,
         target: EndTarget<'a>,
@@ -218,7 +216,7 @@ impl<'a> GrantIndex<'a> {
     fn add_request(
         &mut self,
         op: &ClientOp<'a>,
-        call: usize,
+        call: OpIndex,
         owner: &'a str,
         token: Option<&'a str>,
     ) {
@@ -239,7 +237,7 @@ impl<'a> GrantIndex<'a> {
     fn add_acked(
         &mut self,
         op: &ClientOp<'a>,
-        call: usize,
+        call: OpIndex,
         owner: &'a str,
         token: &'a str,
         fresh: bool,
@@ -307,7 +305,7 @@ impl<'a> GrantIndex<'a> {
                 (reported.invoked_at, lease.may_end().min(reported.time), reported.time)
             });
             for (event, from, to) in revoked.into_iter().chain(reported) {
-                let Ok(call) = ops.binary_search_by_key(&(event as u64), |op| op.index) else {
+                let Some(call) = ops::invoked_by(ops, event) else {
                     continue;
                 };
                 let member = (!of_names).then_some(grant.owner);
@@ -332,7 +330,7 @@ pub fn collect<'a>(
     let target =
         |token: &'a Option<String>| token.as_deref().map_or(EndTarget::Holder, EndTarget::Token);
     let mut grants = GrantIndex::default();
-    for (call, op) in ops.iter().enumerate().filter(|(_, op)| op.possible()) {
+    for (call, op) in ops::indexed(ops).filter(|(_, op)| op.possible()) {
         match op.operation {
             Operation::Register { owner, result, .. } if of_names => match result {
                 None => grants.add_request(op, call, owner, None),

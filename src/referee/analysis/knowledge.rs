@@ -12,7 +12,10 @@ use quorate_api::NodeId;
 use super::faults::Span;
 use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::horizons::was_killed;
-use super::observations::{CLUSTER, EntryHistory, Observation, Observations, Shown};
+use super::observations::{
+    CLUSTER, EntryHistory, Observation, ObservationIndex, Observations, Shown, ViewpointIndex,
+};
+use super::ops::OpIndex;
 use super::propagation::Propagation;
 use super::timeline::Timeline;
 use super::words::seconds;
@@ -32,11 +35,11 @@ pub struct KnownSince {
 #[derive(Clone, Copy, Debug)]
 pub enum Basis {
     /// The viewpoint showed it. Holds the index of the observation and the span of the observation.
-    Observation(usize, Span),
+    Observation(ObservationIndex, Span),
     /// The viewpoint acknowledged this operation, which deleted the grant.
-    Acknowledged(usize),
+    Acknowledged(OpIndex),
     /// Another node acknowledged this operation, and the viewpoint has had time to learn of it.
-    Due(usize),
+    Due(OpIndex),
 }
 
 pub struct Knowledge<'t> {
@@ -45,14 +48,14 @@ pub struct Knowledge<'t> {
     observations: &'t Observations<'t>,
     propagation: &'t Propagation<'t>,
     /// Indexed by grant, and then by viewpoint.
-    known: Vec<BTreeMap<usize, KnownSince>>,
-    gone: Vec<BTreeMap<usize, KnownSince>>,
+    known: Vec<BTreeMap<ViewpointIndex, KnownSince>>,
+    gone: Vec<BTreeMap<ViewpointIndex, KnownSince>>,
     /// For each grant and node, the time from which the grant may be hidden without being deleted.
     hidden: Vec<BTreeMap<NodeId, u64>>,
     /// For each observation, the grants that it may refer to.
     candidates: Vec<Vec<usize>>,
     /// The observations of each viewpoint.
-    seen_by: Vec<Vec<usize>>,
+    seen_by: Vec<Vec<ObservationIndex>>,
     /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
     final_from: Option<u64>,
 }
@@ -65,9 +68,9 @@ impl<'t> Knowledge<'t> {
         entry: &'t EntryHistory<'t>,
     ) -> Self {
         let mut seen_by = vec![Vec::new(); observations.viewpoints.len()];
-        for (at, seen) in entry.observations.iter().enumerate() {
+        for (at, seen) in entry.indexed_observations() {
             if let Some(viewpoint) = seen.viewpoint {
-                seen_by[viewpoint].push(at);
+                seen_by[viewpoint.0].push(at);
             }
         }
         let hidden = entry.grants.iter().map(|grant| {
@@ -112,16 +115,16 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns the viewpoints that know the grant.
-    pub fn known(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
+    pub fn known(&self, grant: usize) -> &BTreeMap<ViewpointIndex, KnownSince> {
         &self.known[grant]
     }
 
     /// Returns the viewpoints at which the grant is gone.
-    pub fn gone(&self, grant: usize) -> &BTreeMap<usize, KnownSince> {
+    pub fn gone(&self, grant: usize) -> &BTreeMap<ViewpointIndex, KnownSince> {
         &self.gone[grant]
     }
 
-    pub fn is_gone(&self, grant: usize, viewpoint: usize, before: u64) -> bool {
+    pub fn is_gone(&self, grant: usize, viewpoint: ViewpointIndex, before: u64) -> bool {
         self.gone[grant].get(&viewpoint).is_some_and(|gone| gone.at < before)
     }
 
@@ -134,14 +137,17 @@ impl<'t> Knowledge<'t> {
         })
     }
 
-    pub fn candidates(&self, observation: usize) -> &[usize] {
-        &self.candidates[observation]
+    pub fn candidates(&self, observation: ObservationIndex) -> &[usize] {
+        &self.candidates[observation.0]
     }
 
     /// Returns the viewpoint's observations with their indexes.
-    pub fn seen_by(&self, viewpoint: usize) -> impl Iterator<Item = (usize, &'t Observation<'t>)> {
+    pub fn seen_by(
+        &self,
+        viewpoint: ViewpointIndex,
+    ) -> impl Iterator<Item = (ObservationIndex, &'t Observation<'t>)> {
         let entry = self.entry;
-        self.seen_by[viewpoint].iter().map(move |at| (*at, &entry.observations[*at]))
+        self.seen_by[viewpoint.0].iter().map(move |at| (*at, &entry.observations[*at]))
     }
 
     /// Returns whether the observation says that its node does not show the grant.
@@ -161,10 +167,11 @@ impl<'t> Knowledge<'t> {
 
     /// Returns whether the observation may omit the grant only because a competing grant shadows
     /// it.
-    pub fn may_be_shadowed(&self, grant: usize, observation: usize, look: Span) -> bool {
+    pub fn may_be_shadowed(&self, grant: usize, observation: ObservationIndex, look: Span) -> bool {
         let seen = &self.entry.observations[observation];
         match seen.shown {
-            Shown::Holder(..) => self.candidates[observation]
+            Shown::Holder(..) => self
+                .candidates(observation)
                 .iter()
                 .any(|competitor| self.may_outrank(*competitor, grant)),
             Shown::Not(_) => self.competitors(grant, seen.node, look.to).any(|competitor| {
@@ -204,7 +211,7 @@ impl<'t> Knowledge<'t> {
     /// Returns the time from which the node may omit the grant for a reason other than a conflict:
     /// a deletion, its lease, or a lost connection in Erlang. An operation cannot justify its own
     /// response.
-    pub fn excused_from(&self, grant: usize, node: NodeId, responding: Option<usize>) -> u64 {
+    pub fn excused_from(&self, grant: usize, node: NodeId, responding: Option<OpIndex>) -> u64 {
         let made = &self.entry.grants[grant];
         let ends = self.entry.ends.iter().filter(|end| {
             let known = self.propagation.earliest(made.home, end.node, made.span.from);
@@ -220,12 +227,12 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns the viewpoint that has responded to the request.
-    pub fn viewpoint_of(&self, end: &GrantEnd) -> Option<usize> {
+    pub fn viewpoint_of(&self, end: &GrantEnd) -> Option<ViewpointIndex> {
         self.observations.viewpoint_of(&self.timeline.ops[end.call])
     }
 
     /// Returns when each viewpoint must know of an operation that `node` acknowledged at `at`.
-    fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
+    fn spread(&self, node: NodeId, at: u64, call: OpIndex) -> Vec<(ViewpointIndex, KnownSince)> {
         let propagation = self.propagation;
         let kept_until = self.propagation.kept_until(node, at);
         // If all nodes agree at the end, each node's state reflects everything that any of them
@@ -249,7 +256,7 @@ impl<'t> Knowledge<'t> {
                 .chain(caught_up)
                 .chain(at_end)
                 .min()?;
-            Some((place, KnownSince { at, basis: Basis::Due(call) }))
+            Some((ViewpointIndex(place), KnownSince { at, basis: Basis::Due(call) }))
         });
         due.collect()
     }
@@ -271,7 +278,7 @@ impl<'t> Knowledge<'t> {
     fn learn_from_holders(&mut self) -> bool {
         let entry = self.entry;
         let mut has_changed = false;
-        for (at, seen) in entry.observations.iter().enumerate().filter(|(_, seen)| seen.is_own) {
+        for (at, seen) in entry.indexed_observations().filter(|(_, seen)| seen.is_own) {
             let (Some(viewpoint), Shown::Holder(..), look) =
                 (seen.viewpoint, seen.shown, seen.first())
             else {
@@ -282,7 +289,7 @@ impl<'t> Knowledge<'t> {
                     && !self.is_gone(*grant, viewpoint, look.from)
             };
             let standing: Vec<usize> =
-                self.candidates[at].iter().copied().filter(may_stand).collect();
+                self.candidates(at).iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
                 let since = self.binding_from(look.to, Basis::Observation(at, look));
                 has_changed |= note(&mut self.known[grant], viewpoint, since);
@@ -297,8 +304,7 @@ impl<'t> Knowledge<'t> {
         let entry = self.entry;
         let mut has_changed = false;
         for grant in 0..entry.grants.len() {
-            for (at, seen) in entry.observations.iter().enumerate().filter(|(_, seen)| seen.is_own)
-            {
+            for (at, seen) in entry.indexed_observations().filter(|(_, seen)| seen.is_own) {
                 let viewpoint = match seen.viewpoint {
                     Some(viewpoint) if self.lacks(grant, seen) => viewpoint,
                     _ => continue,
@@ -323,7 +329,12 @@ impl<'t> Knowledge<'t> {
 
     /// Returns an observation after `known` in which the grant was neither hidden nor shadowed by a
     /// competing grant.
-    fn proof_of_end(&self, grant: usize, observation: usize, known: u64) -> Option<Span> {
+    fn proof_of_end(
+        &self,
+        grant: usize,
+        observation: ObservationIndex,
+        known: u64,
+    ) -> Option<Span> {
         let seen = &self.entry.observations[observation];
         let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
         let expired = || {
@@ -372,7 +383,7 @@ impl<'t> Knowledge<'t> {
 
     /// Returns whether the grant must be gone at the viewpoint once it has acknowledged the
     /// deletion.
-    fn certainly_ends(&self, end: &GrantEnd, viewpoint: usize, grant: usize) -> bool {
+    fn certainly_ends(&self, end: &GrantEnd, viewpoint: ViewpointIndex, grant: usize) -> bool {
         let grants = &self.entry.grants;
         let made = &self.entry.grants[grant];
         let knows = |grant: usize| {
@@ -402,7 +413,7 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns the operation that an inference is based on, if any.
-    pub fn call_of(&self, since: KnownSince) -> Option<usize> {
+    pub fn call_of(&self, since: KnownSince) -> Option<OpIndex> {
         match since.basis {
             Basis::Observation(at, _) => self.entry.observations[at].call,
             Basis::Acknowledged(call) | Basis::Due(call) => Some(call),
@@ -410,7 +421,7 @@ impl<'t> Knowledge<'t> {
     }
 
     /// Returns a clause that explains an inference, and the start time of its evidence.
-    pub fn reason(&self, viewpoint: usize, since: KnownSince) -> (String, u64) {
+    pub fn reason(&self, viewpoint: ViewpointIndex, since: KnownSince) -> (String, u64) {
         match since.basis {
             Basis::Observation(at, look) => {
                 (self.entry.report(self.timeline, &self.entry.observations[at], look), look.from)
@@ -441,7 +452,7 @@ pub fn last_views<'t>(
     entry: &'t EntryHistory<'t>,
 ) -> Option<Vec<&'t Observation<'t>>> {
     let healed = timeline.faults.last_heal()?;
-    let is_last_process = |viewpoint: usize| {
+    let is_last_process = |viewpoint: ViewpointIndex| {
         viewpoint != CLUSTER && observations.viewpoints[viewpoint].span.to == u64::MAX
     };
     let last = entry
@@ -454,7 +465,11 @@ pub fn last_views<'t>(
 }
 
 /// Keeps the earlier of two times for the viewpoint. Returns whether `since` was stored.
-fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownSince) -> bool {
+fn note(
+    times: &mut BTreeMap<ViewpointIndex, KnownSince>,
+    viewpoint: ViewpointIndex,
+    since: KnownSince,
+) -> bool {
     let is_earlier = times.get(&viewpoint).is_none_or(|noted| since.at < noted.at);
     if is_earlier {
         times.insert(viewpoint, since);

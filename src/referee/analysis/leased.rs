@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 use super::faults::{Span, ns};
 use super::grants::AckedGrant;
 use super::horizons::{Horizons, is_calm, was_killed};
-use super::ops::ClientOp;
+use super::ops::{ClientOp, OpIndex};
 use super::timeline::{ObservedView, Timeline};
 use crate::shared::history::{
     CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
@@ -26,7 +26,7 @@ pub struct UsedLease<'t> {
     pub id: &'t str,
     pub history: &'t LeaseHistory,
     /// Operations that use the lease, in invocation order, with their indexes in the timeline.
-    pub calls: Vec<(usize, &'t ClientOp<'t>)>,
+    pub calls: Vec<(OpIndex, &'t ClientOp<'t>)>,
     /// Names first, then memberships.
     pub grants: Vec<LeasedGrant<'t>>,
     /// Watch events that report the lease's expiry, each with the relevant change.
@@ -45,7 +45,7 @@ pub struct LeasedGrant<'t> {
 
 /// An operation that may have restarted a lease's TTL.
 pub struct Restart {
-    pub call: usize,
+    pub call: OpIndex,
     pub node: NodeId,
     /// Period in which the operation may have arrived.
     pub span: Span,
@@ -64,7 +64,7 @@ pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
     };
     let mut leases: BTreeMap<_, _> =
         created.map(|(id, history)| (*id, new(*id, history))).collect();
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         if let Some(lease) = op.operation.lease().and_then(|id| leases.get_mut(id)) {
             lease.calls.push((call, op));
         }
@@ -134,7 +134,7 @@ impl<'t> UsedLease<'t> {
     }
 
     /// Returns the last operation completed by `until` that proves that the lease was alive.
-    pub fn last_proof(&self, until: u64) -> Option<usize> {
+    pub fn last_proof(&self, until: u64) -> Option<OpIndex> {
         let is_known = |op: &ClientOp| proves(op) && op.span().to <= until;
         self.calls.iter().rfind(|(_, op)| is_known(op)).map(|(call, _)| *call)
     }
@@ -165,7 +165,7 @@ impl<'t> UsedLease<'t> {
 
     /// Returns whether a revocation may have arrived by that time. `except` is an operation to
     /// leave out.
-    pub fn may_be_revoked(&self, by: u64, except: Option<usize>) -> bool {
+    pub fn may_be_revoked(&self, by: u64, except: Option<OpIndex>) -> bool {
         let revokes =
             |op: &ClientOp| matches!(op.operation, Operation::Revoke { .. }) && op.possible();
         self.calls.iter().any(|(call, op)| Some(*call) != except && revokes(op) && op.invoked <= by)
@@ -176,7 +176,7 @@ impl<'t> UsedLease<'t> {
     ///
     /// Without consensus, a node relies on its own timer (protocol A2). It only has to know other
     /// nodes' timers if no fault interferes, and not at all once it has seen the lease expire.
-    pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<usize> {
+    pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<OpIndex> {
         let timeline = self.timeline;
         let until = |op: &ClientOp| (op.invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS);
         let node = if timeline.one_order() { None } else { node };

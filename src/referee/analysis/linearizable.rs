@@ -9,7 +9,7 @@ use quorate_check::models::{
 use quorate_check::{Budget, CheckResult, Counterexample};
 use rayon::prelude::*;
 
-use super::ops::ClientOp;
+use super::ops::{self, ClientOp, OpIndex};
 use super::timeline::Timeline;
 use crate::formats::own;
 use crate::shared::history::{ObjectKey, Operation};
@@ -28,13 +28,13 @@ pub enum Scope {
     Writes,
 }
 
-/// Result for one name or group. Operations are indexes in [`Timeline::ops`].
+/// Result for one name or group.
 pub enum KeyResult {
     Linearizable,
     /// The return of `culprit` is the first event that no order explains. `calls` contradict it.
     NotLinearizable {
-        culprit: usize,
-        calls: Vec<usize>,
+        culprit: OpIndex,
+        calls: Vec<OpIndex>,
         text: String,
     },
     /// The search was given up, for this reason.
@@ -88,7 +88,7 @@ pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
 }
 
 /// One key's operations in the checker's format, and the index of each in [`Timeline::ops`].
-type KeyCalls<C> = (Vec<C>, Vec<usize>);
+type KeyCalls<C> = (Vec<C>, Vec<OpIndex>);
 
 /// Sorts operations by key. `events` has the position of each operation's invocation.
 fn by_key<'c, C: Clone>(
@@ -102,7 +102,7 @@ fn by_key<'c, C: Clone>(
     for (call, event) in calls.iter().zip(events) {
         // The expiry of a lease that was never created has no operation of its own, so index 0 is
         // used.
-        let op = timeline.ops.binary_search_by_key(&(*event as u64), |op| op.index).unwrap_or(0);
+        let op = ops::invoked_by(&timeline.ops, *event).unwrap_or(OpIndex(0));
         // The result of a keep-alive can show that a lease has ended.
         let writes = timeline.ops[op].writes()
             || matches!(timeline.ops[op].operation, Operation::KeepAlive { .. });

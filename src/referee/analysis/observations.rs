@@ -5,21 +5,21 @@
 //! within a span. An observation never claims more than its response proves.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
+use std::ops::{Index, Range};
 use std::rc::Rc;
 
 use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::grants::{EndTarget, GrantEnd, GrantRequest};
-use super::ops::ClientOp;
+use super::ops::{ClientOp, OpIndex};
 use super::timeline::{ObservedView, Timeline};
 use super::words::seconds;
 use crate::shared::conventions::MESSAGE_PREFIX;
 use crate::shared::history::{EndResult, Operation, RegisterResult};
 
-/// Index of the viewpoint that represents the whole cluster.
-pub const CLUSTER: usize = 0;
+/// The viewpoint that represents the whole cluster.
+pub const CLUSTER: ViewpointIndex = ViewpointIndex(0);
 
 /// A source of observations that must be self-consistent: either one incarnation of a node or, for
 /// totally ordered responses, the whole cluster.
@@ -28,6 +28,18 @@ pub struct Viewpoint {
     /// `None` for the cluster.
     pub node: Option<NodeId>,
     pub span: Span,
+}
+
+/// The position of a viewpoint in [`Observations::viewpoints`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ViewpointIndex(pub usize);
+
+impl Index<ViewpointIndex> for Vec<Viewpoint> {
+    type Output = Viewpoint;
+
+    fn index(&self, index: ViewpointIndex) -> &Viewpoint {
+        &self[index.0]
+    }
 }
 
 /// State of an entry, as far as an observation tells.
@@ -50,15 +62,27 @@ pub struct Observation<'a> {
     pub node: NodeId,
     /// `None` if the node was being killed or restarted, so that it is unknown which incarnation
     /// responded.
-    pub viewpoint: Option<usize>,
+    pub viewpoint: Option<ViewpointIndex>,
     pub shown: Shown<'a>,
     /// The index of the operation, or `None` if the observation consists of views.
-    pub call: Option<usize>,
+    pub call: Option<OpIndex>,
     /// False if the response may include data from other nodes that the viewpoint does not have
     /// yet.
     pub is_own: bool,
     looks: Rc<[Span]>,
     range: Range<usize>,
+}
+
+/// The position of an observation in the [`EntryHistory::observations`] of its entry.
+#[derive(Clone, Copy, Debug)]
+pub struct ObservationIndex(pub usize);
+
+impl<'a> Index<ObservationIndex> for Vec<Observation<'a>> {
+    type Output = Observation<'a>;
+
+    fn index(&self, index: ObservationIndex) -> &Observation<'a> {
+        &self[index.0]
+    }
 }
 
 /// All that is known of a name, or of one member of a group.
@@ -88,7 +112,7 @@ impl<'a> Observations<'a> {
     pub fn of(timeline: &'a Timeline<'a>) -> Self {
         let mut all = Self { viewpoints: viewpoints(timeline), entries: BTreeMap::new(), timeline };
         all.add_requests();
-        (0..timeline.ops.len()).for_each(|call| all.add_call(call));
+        timeline.indexed_ops().for_each(|(call, _)| all.add_call(call));
         let series = all.add_views();
         // Absences from lists and views can only be recorded once all entries are known.
         all.add_lists_and_revocations();
@@ -108,7 +132,7 @@ impl<'a> Observations<'a> {
     }
 
     /// Returns the incarnation that ran at the node throughout the span.
-    pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<usize> {
+    pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<ViewpointIndex> {
         let place = |node: Option<NodeId>| {
             self.timeline.run.header.nodes.iter().position(|of| Some(*of) == node)
         };
@@ -117,7 +141,8 @@ impl<'a> Observations<'a> {
             .viewpoints
             .partition_point(|viewpoint| (place(viewpoint.node), viewpoint.span.to) < wanted);
         let viewpoint = self.viewpoints.get(at)?;
-        (viewpoint.node == Some(node) && viewpoint.span.from <= span.from).then_some(at)
+        (viewpoint.node == Some(node) && viewpoint.span.from <= span.from)
+            .then_some(ViewpointIndex(at))
     }
 
     fn entry(&mut self, (key, member): EntryId<'a>) -> &mut EntryHistory<'a> {
@@ -129,14 +154,14 @@ impl<'a> Observations<'a> {
     }
 
     /// Returns the viewpoint that has responded to a request.
-    pub fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
+    pub fn viewpoint_of(&self, op: &ClientOp) -> Option<ViewpointIndex> {
         let guarantees = self.timeline.run.guarantees;
         let is_ordered =
             if op.operation.is_read() { guarantees.linearizable } else { guarantees.one_order };
         if is_ordered { Some(CLUSTER) } else { self.viewpoint(op.node?, op.span()) }
     }
 
-    fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
+    fn see(&mut self, id: EntryId<'a>, call: OpIndex, shown: Shown<'a>) {
         let op = &self.timeline.ops[call];
         let guarantees = self.timeline.run.guarantees;
         // A read that can fail when peers are unreachable may have consulted those peers.
@@ -172,7 +197,7 @@ impl<'a> Observations<'a> {
         }
     }
 
-    fn add_call(&mut self, call: usize) {
+    fn add_call(&mut self, call: OpIndex) {
         let op = self.timeline.ops[call];
         match op.operation {
             _ if !op.possible() => {}
@@ -224,7 +249,7 @@ impl<'a> Observations<'a> {
     }
 
     /// Records a response that says that the client holds the entry.
-    fn add_holder(&mut self, id: EntryId<'a>, call: usize, holder: Shown<'a>, is_new: bool) {
+    fn add_holder(&mut self, id: EntryId<'a>, call: OpIndex, holder: Shown<'a>, is_new: bool) {
         // A renewal, or a join under another lease, can replace an existing entry, so it does not
         // prove that the entry was absent.
         let operation = self.timeline.ops[call].operation;
@@ -239,7 +264,7 @@ impl<'a> Observations<'a> {
     fn add_end(
         &mut self,
         id: EntryId<'a>,
-        call: usize,
+        call: OpIndex,
         token: Option<&'a str>,
         result: Option<&EndResult>,
     ) {
@@ -262,7 +287,7 @@ impl<'a> Observations<'a> {
                 .filter_map(|grant| grant.lease)
                 .for_each(|lease| bound.entry(lease).or_default().push(*id));
         }
-        for (call, op) in timeline.ops.iter().enumerate() {
+        for (call, op) in timeline.indexed_ops() {
             match op.operation {
                 Operation::Members { group, result: Some(found) } => {
                     let known = self.entries.range((group.as_str(), Some(""))..).map(|(id, _)| *id);
@@ -291,7 +316,7 @@ impl<'a> Observations<'a> {
     /// Sorts the views by viewpoint, and adds the entries that only views have.
     fn add_views(&mut self) -> Vec<ViewSeries<'a>> {
         let timeline = self.timeline;
-        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&ObservedView>> =
+        let mut by_viewpoint: BTreeMap<(NodeId, Option<ViewpointIndex>), Vec<&ObservedView>> =
             BTreeMap::new();
         for seen in &timeline.views {
             let viewpoint = self.viewpoint(seen.node, Span { from: seen.from, to: seen.at });
@@ -311,14 +336,14 @@ impl<'a> Observations<'a> {
 /// The views of one viewpoint.
 struct ViewSeries<'a> {
     node: NodeId,
-    viewpoint: Option<usize>,
+    viewpoint: Option<ViewpointIndex>,
     looks: Rc<[Span]>,
     /// For each entry, the ranges of views that show one holder.
     showing: HashMap<EntryId<'a>, Vec<(Range<usize>, Shown<'a>)>>,
 }
 
 impl<'a> ViewSeries<'a> {
-    fn of(node: NodeId, viewpoint: Option<usize>, views: &[&ObservedView<'a>]) -> Self {
+    fn of(node: NodeId, viewpoint: Option<ViewpointIndex>, views: &[&ObservedView<'a>]) -> Self {
         let mut showing: HashMap<EntryId, Vec<(Range<usize>, Shown)>> = HashMap::new();
         for (at, seen) in views.iter().enumerate() {
             let names = seen
@@ -372,6 +397,12 @@ impl<'a> ViewSeries<'a> {
 }
 
 impl<'a> EntryHistory<'a> {
+    pub fn indexed_observations(
+        &self,
+    ) -> impl Iterator<Item = (ObservationIndex, &Observation<'a>)> {
+        self.observations.iter().enumerate().map(|(at, seen)| (ObservationIndex(at), seen))
+    }
+
     /// Returns the grants that an observation may refer to, regardless of when they were requested.
     pub fn candidates(&self, shown: Shown) -> Vec<usize> {
         let those = |fits: &dyn Fn(&GrantRequest) -> bool| -> Vec<usize> {

@@ -1,6 +1,7 @@
 //! Client operations, each assembled from its invocation and completion events.
 
 use std::collections::HashMap;
+use std::ops::Index;
 
 use quorate_api::NodeId;
 use serde::Serialize;
@@ -32,6 +33,29 @@ pub struct ClientOp<'a> {
     naming: ServerNaming,
     /// True if joins and member lists represent the messages of the broadcast workload.
     is_broadcast: bool,
+}
+
+/// The position of an operation among the client operations of a run, in order of invocation.
+///
+/// This is not the index of an event: most operations are two events, and many events belong to no
+/// client operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OpIndex(pub usize);
+
+impl<'a> Index<OpIndex> for Vec<ClientOp<'a>> {
+    type Output = ClientOp<'a>;
+
+    fn index(&self, index: OpIndex) -> &ClientOp<'a> {
+        &self[index.0]
+    }
+}
+
+impl<'a> Index<OpIndex> for [ClientOp<'a>] {
+    type Output = ClientOp<'a>;
+
+    fn index(&self, index: OpIndex) -> &ClientOp<'a> {
+        &self[index.0]
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,6 +142,18 @@ pub fn pair(
         }
     }
     ops
+}
+
+/// Pairs each of a run's operations with its index.
+pub fn indexed<'o, 'a>(
+    ops: &'o [ClientOp<'a>],
+) -> impl DoubleEndedIterator<Item = (OpIndex, &'o ClientOp<'a>)> {
+    ops.iter().enumerate().map(|(position, op)| (OpIndex(position), op))
+}
+
+/// Finds the operation whose invocation is the event at this position in the history.
+pub fn invoked_by(ops: &[ClientOp], event: usize) -> Option<OpIndex> {
+    ops.binary_search_by_key(&(event as u64), |op| op.index).ok().map(OpIndex)
 }
 
 impl<'a> ClientOp<'a> {

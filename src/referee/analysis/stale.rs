@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::grants::{AckedGrant, GrantEnd, GrantIndex};
 use super::latency::percentiles_ms;
-use super::ops::ClientOp;
+use super::ops::{ClientOp, OpIndex};
 use super::timeline::Timeline;
 use crate::shared::history::Operation;
 
@@ -23,21 +23,20 @@ pub struct StaleReads {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct StaleRead {
-    /// Index in [`Timeline::ops`].
-    pub read: usize,
-    /// Index of the operation that had replaced what the read shows.
-    pub write: usize,
+    pub read: OpIndex,
+    /// The operation that had replaced what the read shows.
+    pub write: OpIndex,
     /// Nanoseconds from the acknowledgement of the write to the read's invocation.
     pub age: u64,
 }
 
 /// When a state was replaced, and the index of the operation that replaced it.
-type Replacement = (u64, usize);
+type Replacement = (u64, OpIndex);
 
 pub fn find(timeline: &Timeline) -> StaleReads {
     let mut found = StaleReads::default();
     let mut ages = Vec::new();
-    for (at, op) in timeline.ops.iter().enumerate() {
+    for (at, op) in timeline.indexed_ops() {
         let Some(ended) = op.acked() else { continue };
         let superseded = match op.operation {
             Operation::Whereis { name, result: Some(read) } => match (&read.owner, &read.token) {

@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 
 use super::faults::RecordedFaults;
 use super::grants::{self, AckedGrant, GrantIndex};
-use super::ops::{self, ClientOp};
+use super::ops::{self, ClientOp, OpIndex};
 use super::stalls::Stalls;
 use crate::shared::finished::FinishedRun;
 use crate::shared::history::{
@@ -34,8 +34,8 @@ pub struct Timeline<'a> {
     /// Nodes that must agree at the end.
     core: Vec<NodeId>,
     last_write: BTreeMap<ObjectKey<'a>, u64>,
-    /// Successful reads of each name and group, as indexes in `ops`.
-    reads: HashMap<ObjectKey<'a>, Vec<usize>>,
+    /// Successful reads of each name and group.
+    reads: HashMap<ObjectKey<'a>, Vec<OpIndex>>,
     /// Range of `views` that includes all observations of a name or group.
     showing: HashMap<ObjectKey<'a>, Range<usize>>,
     /// Names and fencing tokens of grants that lost a conflict, according to any node.
@@ -90,8 +90,8 @@ impl<'a> Timeline<'a> {
             let last = last_write.entry(op.key()).or_insert(at);
             *last = at.max(*last);
         }
-        let mut reads: HashMap<ObjectKey, Vec<usize>> = HashMap::new();
-        for (at, op) in ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
+        let mut reads: HashMap<ObjectKey, Vec<OpIndex>> = HashMap::new();
+        for (at, op) in ops::indexed(&ops).filter(|(_, op)| op.acked().is_some()) {
             if matches!(op.operation, Operation::Whereis { .. } | Operation::Members { .. }) {
                 reads.entry(op.key()).or_default().push(at);
             }
@@ -128,6 +128,11 @@ impl<'a> Timeline<'a> {
             *last = until.max(*last);
         }
         timeline
+    }
+
+    /// Returns all operations with their indexes, in order of invocation.
+    pub fn indexed_ops(&self) -> impl DoubleEndedIterator<Item = (OpIndex, &ClientOp<'a>)> {
+        ops::indexed(&self.ops)
     }
 
     /// Returns the names and groups whose grants may expire, each with the period in which the

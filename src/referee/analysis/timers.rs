@@ -10,6 +10,7 @@ use quorate_api::NodeId;
 use super::faults::{RecordedFault, Span, ns};
 use super::horizons::{DatedView, is_calm, was_killed};
 use super::leased::{EXPIRY_DELAY_NS, Restart, UsedLease};
+use super::ops::OpIndex;
 use super::propagation::Propagation;
 use super::timeline::Timeline;
 use crate::shared::faults::actions::ActionName;
@@ -47,7 +48,7 @@ impl<'t> LeaseTimers<'t> {
         node: NodeId,
         span: Span,
         view: Option<&DatedView>,
-        except: Option<usize>,
+        except: Option<OpIndex>,
     ) -> bool {
         let view = view.filter(|view| {
             !was_killed(self.timeline, node, Span { from: view.seen.from, to: span.to })

@@ -6,6 +6,7 @@ use std::fmt;
 use quorate_api::NodeId;
 
 use super::grants::GrantIndex;
+use super::ops::OpIndex;
 use super::timeline::Timeline;
 use crate::shared::history::{Operation, Process};
 use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
@@ -43,7 +44,7 @@ impl<'a> WatchedSlot<'a> {
 
     /// Returns the operations that made the grant with this fencing token, and that may have ended
     /// it.
-    pub fn calls(&self, timeline: &Timeline, token: &str) -> Vec<usize> {
+    pub fn calls(&self, timeline: &Timeline, token: &str) -> Vec<OpIndex> {
         let grants = self.grants(timeline);
         let made = grants.of(self.key).iter().filter(|grant| grant.token == token);
         made.flat_map(|grant| grants.endings_of(grant).map(|end| end.call).chain([grant.op]))

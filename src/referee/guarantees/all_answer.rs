@@ -21,9 +21,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     let mut in_faults = 0;
-    for (call, op) in
-        timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op))
-    {
+    for (call, op) in timeline.indexed_ops().filter(|(_, op)| availability::counts(timeline, op)) {
         // A request that is still pending when the history ends may not have reached its deadline.
         if op.ended.is_none() {
             continue;

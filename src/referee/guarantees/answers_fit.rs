@@ -21,7 +21,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         if op.cause == Some(FailureCause::Mismatch) {
             let error = op.error.unwrap_or_default();
             let text =

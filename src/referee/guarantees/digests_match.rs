@@ -8,7 +8,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
-use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::shared::history::{KeepAliveResult, Operation};
@@ -163,7 +163,7 @@ fn is_held(
 fn violation(
     timeline: &Timeline,
     lease: &UsedLease,
-    call: usize,
+    call: OpIndex,
     wrong: Option<(&LeasedGrant, Option<bool>)>,
 ) -> Violation {
     let op = &timeline.ops[call];
@@ -201,7 +201,7 @@ pub mod tests {
     use quorate_api::TokenDigest;
 
     use crate::analysis::grants::AckedGrant;
-    use crate::analysis::ops::ClientOp;
+    use crate::analysis::ops::{ClientOp, OpIndex};
     use crate::analysis::timeline::Timeline;
     use crate::guarantees::mutations::{Edit, Mutation};
     use crate::guarantees::no_early_expiry::tests::all_expired;
@@ -242,7 +242,7 @@ pub mod tests {
     fn forced<'a>(
         real: &'a Timeline,
         edit: &mut Edit,
-    ) -> Option<(&'a AckedGrant<'a>, usize, &'a ClientOp<'a>)> {
+    ) -> Option<(&'a AckedGrant<'a>, OpIndex, &'a ClientOp<'a>)> {
         let places = [&real.names, &real.groups].into_iter().flat_map(|grants| {
             grants.all().filter_map(move |grant| {
                 let end = grants

@@ -3,6 +3,7 @@
 use super::linearizable_names::check_keys;
 use super::{Guarantee, GuaranteeId, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
+use crate::analysis::ops::OpIndex;
 use crate::analysis::timeline::Timeline;
 use crate::shared::history::Operation;
 use crate::shared::registers::ReadResult;
@@ -33,20 +34,21 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 }
 
 /// Returns the request that tried to write the value that another request read or compared with.
-fn source_of_value(timeline: &Timeline, call: usize) -> Option<usize> {
+fn source_of_value(timeline: &Timeline, call: OpIndex) -> Option<OpIndex> {
     let reader = &timeline.ops[call];
     let (Operation::Read { result: Some(ReadResult::Value(seen)), .. }
     | Operation::Cas { from: seen, .. }) = reader.operation
     else {
         return None;
     };
-    timeline.ops.iter().position(|op| {
+    let source = timeline.ops.iter().position(|op| {
         let writes_it = matches!(
             op.operation,
             Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == seen
         );
         writes_it && op.key() == reader.key() && op.invoked <= reader.span().to
-    })
+    });
+    source.map(OpIndex)
 }
 
 #[cfg(test)]

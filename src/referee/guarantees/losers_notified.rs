@@ -8,6 +8,7 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
+use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::words::{plural, seconds};
@@ -40,10 +41,10 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         reported.map(|record| (record.id.as_str(), record)).collect();
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
-    let mut keep_alives: HashMap<&str, Vec<usize>> = HashMap::new();
+    let mut keep_alives: HashMap<&str, Vec<OpIndex>> = HashMap::new();
     let mut had = conflict_events(timeline);
     let mut misled = BTreeMap::new();
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         let Operation::KeepAlive { lease, .. } = op.operation else { continue };
         keep_alives.entry(lease).or_default().push(call);
         for record in lost(op.operation).unwrap_or_default() {
@@ -101,16 +102,16 @@ fn check_loser(
     propagation: &Propagation,
     record: &Conflict,
     grant: &AckedGrant,
-    keep_alives: &[usize],
+    keep_alives: &[OpIndex],
     had: &[RecordAt],
 ) -> Option<Option<Violation>> {
-    let acknowledges = |call: &usize| {
+    let acknowledges = |call: &OpIndex| {
         matches!(
             timeline.ops[*call].operation,
             Operation::KeepAlive { seen, .. } if seen.contains(&record.id)
         )
     };
-    let reports = |call: usize| {
+    let reports = |call: OpIndex| {
         lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id))
     };
     let dropped_at = dropped_everywhere_at(timeline, grant);

@@ -8,7 +8,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::availability;
 use crate::analysis::connectivity::{self, Connectivity};
 use crate::analysis::faults::{RecordedFault, Span, ms, ns};
-use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
@@ -33,7 +33,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 const CALLS_SHOWN: usize = 5;
 
 /// A request, and its index in the timeline.
-type NumberedCall<'t> = (usize, &'t ClientOp<'t>);
+type NumberedCall<'t> = (OpIndex, &'t ClientOp<'t>);
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
@@ -115,7 +115,10 @@ fn requests_by_server<'t>(
     state: &Connectivity,
 ) -> Vec<Vec<NumberedCall<'t>>> {
     let first = timeline.ops.partition_point(|op| op.invoked < span.from);
-    let during = (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
+    let during = (first..)
+        .map(OpIndex)
+        .zip(&timeline.ops[first..])
+        .take_while(|(_, op)| op.invoked <= span.to);
     let mut by_server = BTreeMap::<Option<NodeId>, Vec<NumberedCall>>::new();
     for (call, op) in during {
         if op.span().to <= span.to && is_for_majority(timeline, op, state) {
@@ -186,7 +189,7 @@ fn violation(
     );
     // The first requests show when the outage began, and the last one how long it lasted.
     let cited = failed.iter().take(CALLS_SHOWN - 1).chain(failed.last());
-    let cited: BTreeSet<usize> = cited.map(|(call, _)| *call).collect();
+    let cited: BTreeSet<OpIndex> = cited.map(|(call, _)| *call).collect();
     Violation::new("", text, Span { from, to }, cited)
 }
 

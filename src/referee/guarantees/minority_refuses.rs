@@ -28,7 +28,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut rejected = 0;
     let mut unknown = 0;
     let periods = connectivity::steady_periods(timeline);
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         // Without consensus, a node may respond "taken" from its local state.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
         if !needs_majority || !is_in_minority(&periods, op) {

@@ -11,6 +11,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::Knowledge;
 use crate::analysis::observations::{CLUSTER, Observation, Observations, Shown};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -90,9 +91,9 @@ impl NodeProgress {
     }
 
     /// Returns the node's stale lists of members, with their revisions.
-    fn lists(&self, timeline: &Timeline) -> impl Iterator<Item = (usize, u64)> {
+    fn lists(&self, timeline: &Timeline) -> impl Iterator<Item = (OpIndex, u64)> {
         let is_stale = !timeline.run.guarantees.linearizable;
-        timeline.ops.iter().enumerate().filter_map(move |(call, op)| match op.operation {
+        timeline.indexed_ops().filter_map(move |(call, op)| match op.operation {
             Operation::Members {
                 result: Some(MembersResult { revision: Some(revision), .. }),
                 ..
@@ -132,7 +133,7 @@ impl NodeProgress {
         knowledge: &Knowledge,
     ) -> Vec<(usize, Option<Violation>)> {
         let entry = knowledge.entry;
-        let own = || entry.observations.iter().enumerate().filter(|(_, seen)| self.is_own(seen));
+        let own = || entry.indexed_observations().filter(|(_, seen)| self.is_own(seen));
         let after =
             |seen: &Observation, time: u64| seen.after(time).filter(|look| look.to < self.until);
         let violation =

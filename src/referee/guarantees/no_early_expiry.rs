@@ -12,7 +12,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{Horizons, is_calm};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease, says_alive};
-use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::watches::key_of;
 use crate::analysis::words::seconds;
@@ -37,17 +37,17 @@ struct Look<'t> {
     span: Span,
     /// `None` if the observation applies to all nodes.
     node: Option<NodeId>,
-    call: Option<usize>,
+    call: Option<OpIndex>,
     /// The operation that made the entry.
-    granted_by: Option<usize>,
+    granted_by: Option<OpIndex>,
     /// A clause that describes the evidence of expiry, or `None` if nothing had expired.
     end: Option<String>,
 }
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
-    let mut by_key: HashMap<ObjectKey, Vec<usize>> = HashMap::new();
-    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
+    let mut by_key: HashMap<ObjectKey, Vec<OpIndex>> = HashMap::new();
+    for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.acked().is_some()) {
         by_key.entry(op.key()).or_default().push(call);
     }
     let mut result = GuaranteeResult::default();
@@ -84,7 +84,7 @@ fn violation(
     lease: &UsedLease,
     look: &Look,
     end: &str,
-    proof: usize,
+    proof: OpIndex,
 ) -> Violation {
     let span = Span { from: timeline.ops[proof].invoked, to: look.span.to };
     let at = seconds(span.to);
@@ -180,7 +180,7 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
 }
 
 /// Returns the responses about the entry's key that have to show the latest state.
-fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
+fn reads<'t>(timeline: &Timeline, calls: &[OpIndex], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
     let grant = leased.grant;
     let guarantees = timeline.run.guarantees;
     let later = calls

@@ -9,6 +9,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{DatedView, Horizons, fresh_grants};
 use crate::analysis::leased::{self, EXPIRY_DELAY_NS, UsedLease, says_alive};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::timers::LeaseTimers;
@@ -159,7 +160,7 @@ impl<'t> DueLease<'t> {
         key: &'t str,
         how: String,
         at: u64,
-        call: Option<usize>,
+        call: Option<OpIndex>,
     ) {
         let lease = self.lease;
         let proof = self.lease.last_proof(self.deadline);
@@ -249,7 +250,7 @@ fn check_responses<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLe
             by_key.entry(slot.key).or_default().insert(owner, *id);
         }
     }
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         let how = || format!("{} responded “{}”", op.server(), op.describe());
         let own = op.operation.lease().and_then(|id| due.get_mut(id));
         if let Some(due) =

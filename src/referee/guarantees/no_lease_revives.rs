@@ -5,7 +5,7 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, was_killed};
 use crate::analysis::leased::{self, UsedLease, says_alive};
-use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::timers::LeaseTimers;
@@ -108,7 +108,7 @@ fn says_ended(op: &ClientOp) -> bool {
 
 /// Returns whether all timers of the lease must have been inactive at the operation's node.
 /// Revocations are exempt, because they also cancel timers that are merely hidden there.
-fn has_expired(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
+fn has_expired(timers: &LeaseTimers, horizons: &Horizons, call: OpIndex, op: &ClientOp) -> bool {
     if matches!(op.operation, Operation::Revoke { .. }) {
         return false;
     }

@@ -17,7 +17,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
-    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
+    for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.acked().is_some()) {
         let Operation::Members { result: Some(list), .. } = op.operation else { continue };
         // An empty list cannot violate the guarantee.
         if !list.members.is_empty() {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::timeline::Timeline;
 use crate::shared::history::Operation;
 
@@ -23,7 +24,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
     let mut result = GuaranteeResult::default();
-    let mut tokens: HashMap<&str, usize> = HashMap::new();
+    let mut tokens: HashMap<&str, OpIndex> = HashMap::new();
     for entry in observations.entries() {
         // If a request explains the first observation of a grant, it also explains the later ones.
         let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Observation> = BTreeMap::new();
@@ -77,8 +78,9 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) ->
         _ => false,
     };
     let begun = &timeline.ops[..timeline.ops.partition_point(|op| op.invoked <= look.to)];
-    let asked =
-        (0..begun.len()).rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
+    let asked = (0..begun.len())
+        .map(OpIndex)
+        .rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
     let reason = match asked {
         Some(call) => {
             format!(

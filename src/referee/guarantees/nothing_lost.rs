@@ -9,7 +9,8 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
-use crate::analysis::observations::{Observations, Shown};
+use crate::analysis::observations::{ObservationIndex, Observations, Shown, ViewpointIndex};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -72,7 +73,7 @@ impl LossFinder<'_> {
     /// to show the grant.
     fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
         let mut is_checked = false;
-        let mut first = None::<(Span, usize, KnownSince, usize)>;
+        let mut first = None::<(Span, ViewpointIndex, KnownSince, ObservationIndex)>;
         let mut excused: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (viewpoint, known) in knowledge.known(grant) {
             for (at, seen) in knowledge.seen_by(*viewpoint) {
@@ -109,7 +110,7 @@ impl LossFinder<'_> {
             let shown = entry.report(self.timeline, seen, look);
             let text =
                 format!("{reason}, yet {shown}, although nothing can have deleted {grant_text}");
-            let mut calls: Vec<usize> =
+            let mut calls: Vec<OpIndex> =
                 [Some(entry.grants[grant].call), knowledge.call_of(known), seen.call]
                     .into_iter()
                     .flatten()

@@ -6,7 +6,9 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
-use crate::analysis::observations::{CLUSTER, Observations, Shown};
+use crate::analysis::observations::{
+    CLUSTER, ObservationIndex, Observations, Shown, ViewpointIndex,
+};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
@@ -25,8 +27,8 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 /// An observation that can only be explained by grants that its viewpoint has already deleted.
 struct Reappearance {
-    viewpoint: usize,
-    observation: usize,
+    viewpoint: ViewpointIndex,
+    observation: ObservationIndex,
     look: Span,
     gone: KnownSince,
 }
@@ -64,7 +66,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     let entry = knowledge.entry;
     let mut first = BTreeMap::<usize, Reappearance>::new();
-    for (observation, seen) in entry.observations.iter().enumerate() {
+    for (observation, seen) in entry.indexed_observations() {
         let Some(viewpoint) = seen.viewpoint else { continue };
         let candidates = knowledge.candidates(observation);
         let mut last: Option<(usize, KnownSince)> = None;

@@ -10,6 +10,7 @@ use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::horizons::was_killed;
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::observations::{EntryHistory, Observations, Shown};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
@@ -148,13 +149,13 @@ struct LossNotice<'t> {
     node: NodeId,
     at: u64,
     /// The index of the keep-alive, or `None` if a watcher received the notification.
-    call: Option<usize>,
+    call: Option<OpIndex>,
 }
 
 /// Returns the notices of each name.
 fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<'t>>> {
     let mut notices = BTreeMap::<&str, Vec<_>>::new();
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } =
             op.operation
         else {
@@ -318,7 +319,7 @@ impl NameContest<'_> {
 
     /// Finds an observation of a competing grant that proves that this grant was withdrawn. Returns
     /// the observation's description, time and operation.
-    fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
+    fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<OpIndex>)> {
         let knowledge = &self.knowledge;
         let entry = self.knowledge.entry;
         let made = &entry.grants[grant];

@@ -7,7 +7,7 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::connectivity;
 use crate::analysis::faults::{Span, TRIED_NS, ns};
-use crate::analysis::ops::OpOutcome;
+use crate::analysis::ops::{OpIndex, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::shared::history::Side;
@@ -32,7 +32,7 @@ const CALLS_MIN: usize = 3;
 /// Consecutive reads, or consecutive writes, that failed at one node while no fault was active.
 struct Outage {
     span: Span,
-    calls: Vec<usize>,
+    calls: Vec<OpIndex>,
 }
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
@@ -46,7 +46,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut open: BTreeMap<(NodeId, bool), Outage> = BTreeMap::new();
     let mut called = BTreeSet::new();
     let mut found = BTreeMap::new();
-    for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.ended.is_some()) {
+    for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.ended.is_some()) {
         let node = match op.node {
             Some(node) if op.writes() || op.operation.is_read() => node,
             _ => continue,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::shared::history::{Operation, RegisterResult};
@@ -22,7 +23,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 struct NewGrant<'a> {
-    call: usize,
+    call: OpIndex,
     owner: &'a str,
     token: &'a str,
     order: TokenOrder,
@@ -32,7 +33,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     // Use the raw operations, because the timeline merges grants with the same owner and fencing
     // token.
     let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
-    for (call, op) in timeline.ops.iter().enumerate() {
+    for (call, op) in timeline.indexed_ops() {
         if let Operation::Register {
             name,
             owner,

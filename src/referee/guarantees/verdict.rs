@@ -11,6 +11,7 @@ use serde::ser::SerializeStruct;
 
 use super::id::GuaranteeId;
 use crate::analysis::faults::Span;
+use crate::analysis::ops::OpIndex;
 use crate::analysis::spans;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -67,9 +68,9 @@ pub struct Violation {
     pub key: String,
     pub span: Span,
     /// Indexes of the client operations that prove the violation.
-    pub calls: Vec<usize>,
+    pub calls: Vec<OpIndex>,
     /// The operation whose response cannot be right, if there is one.
-    pub culprit: Option<usize>,
+    pub culprit: Option<OpIndex>,
     /// A complete description, without a leading key or a final full stop.
     pub text: String,
 }
@@ -79,7 +80,7 @@ impl Violation {
         key: &str,
         text: impl Into<String>,
         span: Span,
-        calls: impl IntoIterator<Item = usize>,
+        calls: impl IntoIterator<Item = OpIndex>,
     ) -> Self {
         Self {
             key: key.to_owned(),
@@ -94,12 +95,12 @@ impl Violation {
     /// operations that contradict it.
     pub(crate) fn of_call(
         timeline: &Timeline,
-        call: usize,
+        call: OpIndex,
         text: impl Into<String>,
-        others: impl IntoIterator<Item = usize>,
+        others: impl IntoIterator<Item = OpIndex>,
     ) -> Self {
         let op = &timeline.ops[call];
-        let calls: Vec<usize> = others.into_iter().chain([call]).collect();
+        let calls: Vec<OpIndex> = others.into_iter().chain([call]).collect();
         let from = calls.iter().map(|call| timeline.ops[*call].invoked).fold(op.invoked, u64::min);
         let span = Span { from, to: op.ended.unwrap_or(op.invoked) };
         Self { culprit: Some(call), ..Self::new(op.key().as_str(), text, span, calls) }

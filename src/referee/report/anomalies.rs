@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use super::findings::Findings;
 use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
-use crate::analysis::ops::ClientOutcome;
+use crate::analysis::ops::{ClientOutcome, OpIndex};
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::{CheckedGuarantee, GuaranteeId, Violation};
 use crate::saved::HISTORY_FILE;
@@ -117,7 +117,7 @@ struct Lister<'r> {
     timeline: &'r Timeline<'r>,
     ends: HashMap<u64, (usize, Option<usize>)>,
     /// Maps the run's index of each operation already cited to its index in `made.calls`.
-    cited: HashMap<usize, usize>,
+    cited: HashMap<OpIndex, usize>,
     left: usize,
     made: Anomalies,
 }
@@ -155,7 +155,7 @@ impl Lister<'_> {
     }
 
     /// Returns the operation's index in `made.calls`, or `None` if the page has no room for it.
-    fn cite(&mut self, op: usize) -> Option<usize> {
+    fn cite(&mut self, op: OpIndex) -> Option<usize> {
         if let Some(place) = self.cited.get(&op) {
             return Some(*place);
         }

@@ -6,6 +6,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use crate::analysis::faults::ms;
+use crate::analysis::ops::OpIndex;
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::Violation;
 use crate::shared::history::ObjectKey;
@@ -74,10 +75,10 @@ impl ShortestCounterexample {
         let mut calls = distinct_calls(violation);
         let omitted = calls.len().saturating_sub(REQUESTS_MAX);
         let others = calls.iter().copied().filter(|call| Some(*call) != violation.culprit);
-        let earliest: BTreeSet<usize> = others.take(omitted).collect();
+        let earliest: BTreeSet<OpIndex> = others.take(omitted).collect();
         calls.retain(|call| !earliest.contains(call));
 
-        let cite = |call: usize| {
+        let cite = |call: OpIndex| {
             let op = &timeline.ops[call];
             CitedRequest {
                 node: op.node,
@@ -99,6 +100,6 @@ impl ShortestCounterexample {
     }
 }
 
-fn distinct_calls(violation: &Violation) -> BTreeSet<usize> {
+fn distinct_calls(violation: &Violation) -> BTreeSet<OpIndex> {
     violation.calls.iter().copied().collect()
 }

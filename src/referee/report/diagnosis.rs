@@ -14,7 +14,7 @@ use super::counterexample::ShortestCounterexample;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::losses;
-use crate::analysis::ops::ClientOp;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
 use crate::guarantees::GuaranteeId::*;
@@ -330,6 +330,7 @@ fn lost_values(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evid
             .ops
             .iter()
             .rposition(is_response)
+            .map(OpIndex)
             .filter(|last| timeline.ops[*last].invoked > healed)?;
         let at_end = missed_write(timeline, last)?;
         // The first read that shows the loss is closer to its cause.
@@ -362,12 +363,11 @@ fn stale_values(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evi
 
 /// Returns the proof that a read of a register missed an acknowledged write, if it did. This relies
 /// on the workload, which writes no value to a key twice.
-fn missed_write(timeline: &Timeline, read: usize) -> Option<Violation> {
+fn missed_write(timeline: &Timeline, read: OpIndex) -> Option<Violation> {
     let reader = &timeline.ops[read];
     let Operation::Read { result: Some(result), .. } = reader.operation else { return None };
-    let writes = || {
-        timeline.ops.iter().enumerate().filter(|(_, op)| op.key() == reader.key() && op.changes())
-    };
+    let writes =
+        || timeline.indexed_ops().filter(|(_, op)| op.key() == reader.key() && op.changes());
     let source = match result {
         ReadResult::Missing => None,
         ReadResult::Value(returned) => Some(writes().find(|(_, op)| {

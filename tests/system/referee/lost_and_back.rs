@@ -4,8 +4,8 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    Capabilities, EndResult, EventKind, Findings, FinishedRun, GuaranteeId, Guarantees, Operation,
-    analyse,
+    Capabilities, EndResult, EventKind, Findings, FinishedRun, GuaranteeId, Guarantees, OpIndex,
+    Operation, analyse,
 };
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
@@ -263,7 +263,7 @@ fn a_loss_is_reported_in_one_sentence_with_its_operations() {
         grant of a (token 1.1.0.1)";
     assert_eq!(
         (violation.text.as_str(), &violation.calls[..], violation.culprit),
-        (text, &[0, 1][..], Some(1))
+        (text, &[OpIndex(0), OpIndex(1)][..], Some(OpIndex(1)))
     );
 }
 
