@@ -1,4 +1,5 @@
-//! The requests about the agent itself, and about its servers.
+//! The requests about the agent itself and about its servers: health probes, metrics, and Consul's
+//! `agent/self` and `status` endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,24 +19,27 @@ use crate::listener::Admission;
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The Consul version that the agent reports. Nomad rejects earlier versions.
 const CONSUL_VERSION: &str = "1.8.0";
+/// Consul's code for the status of a member that is alive.
+const MEMBER_ALIVE: u8 = 1;
 /// The timeout for asking a server about the leader. It is shorter than a typical health check's
 /// timeout.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
+/// Handles `/livez`, which succeeds whenever the agent is running.
 pub(super) async fn alive() -> HttpResponse {
     plain(200, "text/plain", "ok\n")
 }
 
+/// Handles `/readyz`, which succeeds once the agent has a complete copy of the services.
 pub(super) async fn ready(State(api): State<Arc<ConsulApi>>) -> Result<HttpResponse, ApiError> {
     // A stale copy can still serve queries, so it does not make the agent unready.
-    api.catalogs
-        .services
-        .read()
-        .check_complete()
-        .map_err(|error| ApiError::new(503, error.to_string()))?;
+    if let Err(error) = api.catalogs.services.read().check_complete() {
+        return Err(ApiError::new(503, error.to_string()));
+    }
     Ok(alive().await)
 }
 
+/// Handles `/metrics`. The gauges are computed now, so that they cost nothing between scrapes.
 pub(super) async fn metrics(
     State(api): State<Arc<ConsulApi>>,
     Extension(admission): Extension<Arc<Admission>>,
@@ -44,15 +48,21 @@ pub(super) async fn metrics(
     let (services, instances) = api.catalogs.services.read().counts();
     metrics.services.set(services as i64);
     metrics.instances.set(instances as i64);
+
+    // An agent that uses two modes has two copies, and is only as healthy as the worse one.
     let copies = [&api.catalogs.services, &api.catalogs.names];
-    metrics.is_complete.set(copies.iter().all(|copy| copy.read().check_complete().is_ok()).into());
-    metrics.is_current.set(copies.iter().all(|copy| copy.read().is_current()).into());
+    let is_complete = copies.iter().all(|copy| copy.read().check_complete().is_ok());
+    let is_current = copies.iter().all(|copy| copy.read().is_current());
+    metrics.is_complete.set(is_complete.into());
+    metrics.is_current.set(is_current.into());
+
     metrics.blocking_queries.set(admission.blocking_queries() as i64);
     api.registrar.set_gauges(metrics);
     plain(200, OPEN_METRICS, metrics.text())
 }
 
-/// Describes the agent. Programs read their datacenter, and their machine's name and address here.
+/// Handles `agent/self`, where programs read their datacenter, and their machine's name and
+/// address. The fields about Consul's gossip and network coordinates are placeholders.
 pub(super) async fn describe(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -60,15 +70,17 @@ pub(super) async fn describe(
     request.allow(&[])?;
     let datacenter = api.config.datacenter.as_str();
     let name = &api.config.node_name;
+
     let member = json!({
         "Name": name,
         "Addr": api.config.own_address(),
         "Port": 0,
         "Tags": { "dc": datacenter, "role": "node" },
-        "Status": 1,
+        "Status": MEMBER_ALIVE,
         "ProtocolMin": 0, "ProtocolMax": 0, "ProtocolCur": 0,
         "DelegateMin": 0, "DelegateMax": 0, "DelegateCur": 0,
     });
+
     Ok(request.json(&json!({
         "Config": {
             "Datacenter": datacenter,
@@ -90,6 +102,7 @@ pub(super) async fn describe(
     })))
 }
 
+/// Handles `catalog/datacenters`. An agent knows only its own datacenter.
 pub(super) async fn datacenters(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -98,8 +111,7 @@ pub(super) async fn datacenters(
     Ok(request.json(&[api.config.datacenter.as_str()]))
 }
 
-/// Returns the leader's address, or an empty string. Scripts wait for a leader before they write,
-/// so in `ap` any server that responds counts as the leader.
+/// Handles `status/leader`, which returns the leader's address, or an empty string.
 ///
 /// This never fails for lack of a server. Spring, Steeltoe and Micronaut call it from their own
 /// health endpoints, so an error would turn an outage of the registry into one of all services.
@@ -108,27 +120,36 @@ pub(super) async fn leader(
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, cluster(&api)).await else {
+    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, fetch_cluster_status(&api)).await else {
         return Ok(request.json(&""));
     };
+
+    // Scripts wait for a leader before they write. Mode `ap` has none, so the server that has
+    // responded counts as the leader.
     let leader = if api.client.mode() == Mode::Ap { Some(cluster.node) } else { cluster.leader };
-    let address =
-        cluster.nodes.iter().find(|node| Some(node.id) == leader).map_or("", |node| &node.peer);
-    Ok(request.json(&address))
+    match cluster.nodes.iter().find(|node| Some(node.id) == leader) {
+        Some(node) => Ok(request.json(&node.peer)),
+        None => Ok(request.json(&"")),
+    }
 }
 
-/// Lists the peer addresses of the servers.
+/// Handles `status/peers`, which lists the peer addresses of the servers.
 pub(super) async fn peers(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    Ok(request.json(&cluster(&api).await?.nodes.iter().map(|node| &node.peer).collect::<Vec<_>>()))
+    let cluster = fetch_cluster_status(&api).await?;
+    let addresses: Vec<_> = cluster.nodes.iter().map(|node| &node.peer).collect();
+    Ok(request.json(&addresses))
 }
 
-async fn cluster(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {
-    // No server checks the access token of this client, so all such clients share one queue.
+/// Asks a server for the status of the cluster, with the agent's own credential.
+async fn fetch_cluster_status(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {
+    // No server checks the HTTP client's access token here, so a client could make up any number of
+    // them. All status requests therefore use the same share of the queue.
     let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
-    Ok(Box::pin(api.client.without_retries().with_timeout(STATUS_TIMEOUT).call(Call::cluster()))
-        .await?)
+
+    let client = api.client.without_retries().with_timeout(STATUS_TIMEOUT);
+    Ok(Box::pin(client.call(Call::cluster())).await?)
 }

@@ -1,4 +1,13 @@
 //! The state that all requests share, and their access to the servers.
+//!
+//! Every handler receives the [`ConsulApi`]. The handlers of keys and sessions derive a
+//! [`Registry`] from it, which sends requests with the HTTP client's own access token. The servers
+//! therefore enforce that client's permissions, and not those of the agent.
+//!
+//! The [`ConsulApi`] also remembers a [`LastRead`] for each read of keys. Consul's clients expect
+//! an *index* with each response, which changes exactly when the response does. The registry has no
+//! such number for a list or an absent key, because it keeps no trace of a deleted name. The agent
+//! makes one by comparing each result with the previous one.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,7 +24,7 @@ use super::coalescing::Coalescer;
 use super::limits::{FairQueue, SharedLimits};
 use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
-use crate::catalog::Catalogs;
+use crate::catalog::{Catalogs, Uncertain};
 use crate::config::Config;
 use crate::index::next_index;
 use crate::metrics::Metrics;
@@ -25,9 +34,10 @@ use crate::registrations::{Registrar, RegistrationError, Requester};
 /// spurious wake-up of each blocking query.
 const REMEMBERED_READS_MAX: usize = 16_384;
 
-/// The Consul port of an agent.
+/// The state that all requests at the Consul port share.
 #[derive(Debug)]
 pub(crate) struct ConsulApi {
+    /// The agent's own client, in the mode of keys and sessions.
     pub(super) client: Client,
     pub(super) config: Config,
     pub(super) catalogs: Catalogs,
@@ -41,17 +51,18 @@ pub(crate) struct ConsulApi {
     /// True once a server is known to require access tokens.
     servers_need_tokens: AtomicBool,
     /// The last result of each read of keys, by the hash of its keys and its access token.
-    reads: Mutex<HashMap<u64, LastRead>>,
+    last_reads: Mutex<HashMap<u64, LastRead>>,
 }
 
 /// The last result of a read, without its data.
 #[derive(Clone, Debug)]
 pub(super) struct LastRead {
-    /// The hash of the keys.
+    /// The hash of the keys and their values.
     pub digest: u64,
+    /// The index of this result. It increases whenever the digest changes.
     pub index: u64,
-    /// For a list: a change check that preceded the read. The result is current for as long as
-    /// nothing has changed since that check.
+    /// For a list, the result of a [`Registry::check_changed`] that preceded the read. The list is
+    /// current for as long as nothing has changed since that check.
     pub check: Option<Arc<ChangedBody>>,
 }
 
@@ -62,6 +73,21 @@ pub(super) struct Registry<'a> {
     pub token: &'a AccessToken,
     /// The queue in which each request to a server waits.
     pub queue: &'a FairQueue,
+}
+
+/// The reason why a response could not be rendered from the agent's memory.
+#[derive(Debug)]
+pub(super) enum RenderError {
+    /// The response exceeds the limit of its writer.
+    TooLong,
+    /// The agent's copy of the registry cannot tell the result.
+    Uncertain(Uncertain),
+}
+
+impl From<TooLong> for RenderError {
+    fn from(_: TooLong) -> Self {
+        Self::TooLong
+    }
 }
 
 impl ConsulApi {
@@ -84,15 +110,17 @@ impl ConsulApi {
             coalescer: Coalescer::default(),
             first_index: next_index(0),
             servers_need_tokens: AtomicBool::new(false),
-            reads: Mutex::default(),
+            last_reads: Mutex::default(),
         }
     }
 
+    /// Returns the registry as the client with this access token may use it.
     pub(super) fn registry<'a>(&'a self, token: &'a AccessToken) -> Registry<'a> {
         Registry { client: self.client.clone(), token, queue: &self.limits.requests }
     }
 
     /// Asks the servers for the rights of an access token, after waiting in the request queue.
+    /// If the wait times out, the requester is unverified, as if no server had responded.
     pub(super) async fn verify(&self, token: &AccessToken) -> Result<Requester, RegistrationError> {
         let Ok(_turn) = self.limits.requests.wait(token).await else {
             return Ok(Requester::unverified(token));
@@ -100,60 +128,74 @@ impl ConsulApi {
         Box::pin(Requester::verify(&self.client, &self.config, token, &[])).await
     }
 
-    /// Builds a response from the agent's memory. A response that turns out to be long is rebuilt
-    /// under a lock, and then waits for room in the memory budget.
+    /// Renders a response from the agent's memory, and charges it to the memory budget. `render` is
+    /// called a second time if the response turns out to be long.
     pub(super) async fn respond_within_budget(
         &self,
         is_pretty: bool,
-        respond: impl Fn(JsonWriter) -> Result<Result<HttpResponse, TooLong>, ApiError>,
+        render: impl Fn(JsonWriter) -> Result<HttpResponse, RenderError>,
     ) -> Result<HttpResponse, ApiError> {
-        if let Ok(short) = respond(JsonWriter::new(SHORT_LEN_MAX, is_pretty))? {
-            return Ok(short);
+        // Most responses are short, and the memory of their connection already covers them.
+        match render(JsonWriter::new(SHORT_LEN_MAX, is_pretty)) {
+            Ok(response) => return Ok(response),
+            Err(RenderError::Uncertain(reason)) => return Err(reason.into()),
+            Err(RenderError::TooLong) => {}
         }
 
-        let _turn = self.limits.long_catalog.lock().await;
-        // Lets health probes run between two long responses, even on one core.
+        // The length of a long response is known only after rendering, so its memory is reserved
+        // afterwards. The lock allows only one such response to exist outside the budget. Yielding
+        // lets health probes run between two long responses, even on one core.
+        let _guard = self.limits.long_catalog.lock().await;
         tokio::task::yield_now().await;
-        let mut response = respond(JsonWriter::new(self.budget.response_len_max(), is_pretty))??;
+
+        let mut response = match render(JsonWriter::new(self.budget.response_len_max(), is_pretty))
+        {
+            Ok(response) => response,
+            Err(RenderError::Uncertain(reason)) => return Err(reason.into()),
+            Err(RenderError::TooLong) => return Err(TooLong.into()),
+        };
         self.limits.reserve(response.body_mut()).await?;
         Ok(response)
     }
 
     /// Rejects a request that would be authorised only by the agent's certificate.
     pub(super) async fn check_own_rights(&self, token: &AccessToken) -> Result<(), ApiError> {
-        if self.config.has_certificate && !self.servers_need_tokens.load(Ordering::Relaxed) {
-            if self.registry(token).rights().await?.name.is_none() {
-                let reason = "Permission denied: the servers do not require access tokens, so \
-                    every client would write under the agent's certificate. Start the servers with \
-                    --credentials";
-                return Err(ApiError::new(403, reason));
-            }
-            self.servers_need_tokens.store(true, Ordering::Relaxed);
+        if !self.config.has_certificate || self.servers_need_tokens.load(Ordering::Relaxed) {
+            return Ok(());
         }
+
+        // Servers that do not require access tokens report a credential without a name.
+        let credential = self.registry(token).rights().await?;
+        if credential.name.is_none() {
+            let reason = "Permission denied: the servers do not require access tokens, so \
+                every client would write under the agent's certificate. Start the servers with \
+                --credentials";
+            return Err(ApiError::new(403, reason));
+        }
+
+        self.servers_need_tokens.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    pub(super) fn last_read(&self, read: u64) -> Option<LastRead> {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner).get(&read).cloned()
+    pub(super) fn last_read(&self, read_id: u64) -> Option<LastRead> {
+        self.last_reads.lock().unwrap_or_else(PoisonError::into_inner).get(&read_id).cloned()
     }
 
     /// Remembers the result of a read, and returns its index. An unchanged result keeps its
-    /// previous index. A changed result gets a greater index, which is at least the proposed one.
-    ///
-    /// The registry keeps no trace of a deleted name, so only the agent can give an absent key or a
-    /// list an index that changes exactly when the response does.
-    pub(super) fn remember(&self, read: u64, mut result: LastRead) -> u64 {
-        let mut reads = self.reads.lock().unwrap_or_else(PoisonError::into_inner);
-        if reads.len() >= REMEMBERED_READS_MAX {
-            reads.clear();
+    /// previous index. A changed result gets a greater index, which is at least `result.index`.
+    pub(super) fn remember(&self, read_id: u64, mut result: LastRead) -> u64 {
+        let mut last_reads = self.last_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_reads.len() >= REMEMBERED_READS_MAX {
+            last_reads.clear();
         }
-        let index = match reads.get(&read) {
+
+        let index = match last_reads.get(&read_id) {
             Some(last) if last.digest == result.digest => last.index,
             Some(last) => result.index.max(last.index + 1),
             None => result.index,
         };
         result.index = index;
-        reads.insert(read, result);
+        last_reads.insert(read_id, result);
         index
     }
 }
@@ -182,10 +224,10 @@ impl Registry<'_> {
     /// Rejects a client that may not write this key. This is for writes that send no command, so
     /// that no server would check the permission.
     pub async fn check_write(&self, key: &str) -> Result<(), ApiError> {
-        match self.rights().await?.may_write(key) {
-            true => Ok(()),
-            false => Err(ApiError::forbidden(&format!("this credential may not write {key:?}"))),
+        if self.rights().await?.may_write(key) {
+            return Ok(());
         }
+        Err(ApiError::forbidden(&format!("this credential may not write {key:?}")))
     }
 
     /// Rejects a client that may not write all keys with this prefix.
@@ -211,6 +253,7 @@ impl Registry<'_> {
     }
 }
 
+/// Returns a hash that is suitable for detecting changes, but is not cryptographic.
 pub(super) fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);

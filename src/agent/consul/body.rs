@@ -1,4 +1,10 @@
-//! The body of a response, which holds its part of the memory budget until it is sent.
+//! The body of a response, and the writer that fills it with JSON.
+//!
+//! A client that reads slowly keeps its response in the agent's memory, so responses count against
+//! the memory budget (protocol G5). A *short* response is covered by the allowance of its
+//! connection. A *long* response needs *room* for its remaining bytes: one permit for each byte,
+//! from a semaphore that all responses share. The body owns these permits, so dropping the body
+//! returns its room.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -14,8 +20,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// The longest response that is covered by its connection's memory allowance. Any single key fits.
 pub(super) const SHORT_LEN_MAX: usize = 24 * 1024;
-/// hyper drops a body as soon as it has taken the last chunk. Small chunks limit how much is still
-/// unsent at that point.
+/// The length of a chunk in bytes. hyper drops a body, and thus frees its room, as soon as it has
+/// taken the last chunk. Small chunks limit how much is still unsent at that point.
 const CHUNK_LEN: usize = 8 * 1024;
 
 /// The error for a response that exceeds its limit.
@@ -23,39 +29,49 @@ const CHUNK_LEN: usize = 8 * 1024;
 pub(super) struct TooLong;
 
 /// A body that is complete before it is sent, because its index goes into a header.
+///
+/// A body sends either its own chunks or those of a shared body, but never both.
 #[derive(Debug, Default)]
 pub(super) struct ResponseBody {
     chunks: VecDeque<Vec<u8>>,
-    len: usize,
+    /// The number of bytes that hyper has not taken yet.
+    unsent_len: usize,
     room: Option<OwnedSemaphorePermit>,
-    /// Another body whose chunks are sent instead, and the number of the next chunk.
-    shared: Option<(Arc<ResponseBody>, usize)>,
+    shared: Option<SharedChunks>,
+}
+
+/// A read position in a body that several responses send.
+#[derive(Debug)]
+struct SharedChunks {
+    body: Arc<ResponseBody>,
+    next_index: usize,
 }
 
 impl ResponseBody {
     pub fn short(bytes: Vec<u8>) -> Self {
-        Self { len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, shared: None }
+        Self { unsent_len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, shared: None }
     }
 
     /// Returns a body that shares the bytes of a complete body. The bytes are stored and budgeted
     /// once, until the last sharing body is dropped.
     pub fn sharing(body: Arc<Self>) -> Self {
-        Self { len: body.len, chunks: VecDeque::new(), room: None, shared: Some((body, 0)) }
-    }
-
-    pub fn unsent_len(&self) -> usize {
-        self.len
+        debug_assert!(body.shared.is_none(), "a shared body must own its chunks");
+        Self {
+            unsent_len: body.unsent_len,
+            chunks: VecDeque::new(),
+            room: None,
+            shared: Some(SharedChunks { body, next_index: 0 }),
+        }
     }
 
     pub fn is_long(&self) -> bool {
-        self.len > SHORT_LEN_MAX
+        self.unsent_len > SHORT_LEN_MAX
     }
 
     /// Returns the number of bytes for which room has yet to be reserved.
     pub fn missing_room(&self) -> usize {
-        self.len.saturating_sub(
-            SHORT_LEN_MAX + self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits),
-        )
+        let reserved = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        self.unsent_len.saturating_sub(SHORT_LEN_MAX + reserved)
     }
 
     pub fn add_room(&mut self, more: OwnedSemaphorePermit) {
@@ -65,20 +81,29 @@ impl ResponseBody {
         }
     }
 
+    /// Takes the next chunk to send.
     fn next_chunk(&mut self) -> Option<Vec<u8>> {
-        let Some((body, next)) = &mut self.shared else { return self.chunks.pop_front() };
-        let chunk = body.chunks.get(*next)?.clone();
-        *next += 1;
+        let Some(shared) = &mut self.shared else {
+            return self.chunks.pop_front();
+        };
+
+        let chunk = shared.body.chunks.get(shared.next_index)?.clone();
+        shared.next_index += 1;
         Some(chunk)
     }
 
+    /// Appends bytes, which first fill the last chunk and then go into new chunks.
     fn append(&mut self, bytes: &[u8]) {
-        self.len += bytes.len();
-        let free = self.chunks.back().map_or(0, |last| CHUNK_LEN.saturating_sub(last.len()));
-        let (fitting, rest) = bytes.split_at(free.min(bytes.len()));
+        debug_assert!(self.shared.is_none(), "appended to a body that sends another body's chunks");
+        self.unsent_len += bytes.len();
+
+        let mut rest = bytes;
         if let Some(last) = self.chunks.back_mut() {
-            last.extend_from_slice(fitting);
+            let fitting_len = CHUNK_LEN.saturating_sub(last.len()).min(bytes.len());
+            last.extend_from_slice(&bytes[..fitting_len]);
+            rest = &bytes[fitting_len..];
         }
+
         for part in rest.chunks(CHUNK_LEN) {
             let mut chunk = Vec::with_capacity(CHUNK_LEN);
             chunk.extend_from_slice(part);
@@ -95,17 +120,19 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let chunk = self.next_chunk();
-        self.len -= chunk.as_ref().map_or(0, Vec::len);
-        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.into()))))
+        let Some(chunk) = self.next_chunk() else {
+            return Poll::Ready(None);
+        };
+        self.unsent_len -= chunk.len();
+        Poll::Ready(Some(Ok(Frame::data(chunk.into()))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.len == 0
+        self.unsent_len == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.len as u64)
+        SizeHint::with_exact(self.unsent_len as u64)
     }
 }
 
@@ -124,10 +151,12 @@ impl JsonWriter {
 
     /// Returns the body that consists of one value.
     pub fn value(mut self, value: &impl Serialize) -> Result<ResponseBody, TooLong> {
-        match self.is_pretty {
-            true => serde_json::to_writer_pretty(&mut self, value).map_err(|_| TooLong)?,
-            false => serde_json::to_writer(&mut self, value).map_err(|_| TooLong)?,
-        }
+        let written = if self.is_pretty {
+            serde_json::to_writer_pretty(&mut self, value)
+        } else {
+            serde_json::to_writer(&mut self, value)
+        };
+        written.map_err(|_| TooLong)?;
         Ok(self.body)
     }
 
@@ -136,33 +165,46 @@ impl JsonWriter {
         mut self,
         items: impl IntoIterator<Item = impl Serialize>,
     ) -> Result<ResponseBody, TooLong> {
-        items.into_iter().try_for_each(|item| self.push(&item))?;
+        for item in items {
+            self.push(&item)?;
+        }
         Ok(self.end_array())
     }
 
-    /// Adds an item to the array.
+    /// Adds an item to the array. The first item also opens the array.
     pub fn push(&mut self, item: &impl Serialize) -> Result<(), TooLong> {
-        let text = match self.is_pretty {
-            true => serde_json::to_string_pretty(item)
-                .map(|text| format!("\n{text}").replace('\n', "\n  ")),
-            false => serde_json::to_string(item),
+        let text = if self.is_pretty {
+            // Each item begins on a new line, and is indented by one level.
+            let text =
+                serde_json::to_string_pretty(item).expect("the keys of all maps are strings");
+            format!("\n{text}").replace('\n', "\n  ")
+        } else {
+            serde_json::to_string(item).expect("the keys of all maps are strings")
         };
-        self.append(if self.body.len == 0 { b"[" } else { b"," })?;
-        self.append(text.expect("the keys of all maps are strings").as_bytes())
+
+        self.append(if self.is_empty() { b"[" } else { b"," })?;
+        self.append(text.as_bytes())
     }
 
+    /// Closes the array, and returns the body.
     pub fn end_array(mut self) -> ResponseBody {
-        let end = match (self.body.len, self.is_pretty) {
-            (0, _) => "[]",
-            (_, true) => "\n]",
-            (_, false) => "]",
+        let end = if self.is_empty() {
+            "[]"
+        } else if self.is_pretty {
+            "\n]"
+        } else {
+            "]"
         };
         self.body.append(end.as_bytes());
         self.body
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.body.unsent_len == 0
+    }
+
     fn append(&mut self, bytes: &[u8]) -> Result<(), TooLong> {
-        if self.body.len + bytes.len() > self.len_max {
+        if self.body.unsent_len + bytes.len() > self.len_max {
             return Err(TooLong);
         }
         self.body.append(bytes);

@@ -1,4 +1,9 @@
 //! Request coalescing: concurrent equal queries of the catalog share one rendered response.
+//!
+//! When a service changes, all blocking queries for it wake together. Rendering the same JSON for
+//! each would multiply both the CPU time and the memory. Instead, equal queries meet at one *slot*,
+//! which they lock in turn. The first query renders the response into the slot. The others reuse
+//! that response, unless they have already seen a newer version of the agent's copy.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -8,20 +13,39 @@ use hyper::Response;
 use super::body::ResponseBody;
 use super::response::{ApiError, HttpResponse};
 
-/// The queries that are being rendered. A response is kept only while requests wait for it or send
-/// it, so that blocked queries hold no room in the memory budget.
+/// The slots of the queries that are in progress.
+///
+/// Only the requests in [`Coalescer::respond`] keep a slot alive. A response is therefore kept only
+/// while requests wait for it or send it, and blocked queries hold no room in the memory budget.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
-    queries: Mutex<HashMap<String, Weak<LatestResponse>>>,
+    slots: Mutex<HashMap<String, Weak<Slot>>>,
 }
 
-type LatestResponse = tokio::sync::Mutex<Option<(CopyVersion, Response<Arc<ResponseBody>>)>>;
+/// The latest response to a query. The lock is held while a response is being rendered.
+type Slot = tokio::sync::Mutex<Option<Rendered>>;
+
+#[derive(Debug)]
+struct Rendered {
+    /// The version just before the rendering. The response is at least this new.
+    version: CopyVersion,
+    response: Response<Arc<ResponseBody>>,
+}
 
 /// The facts about the agent's copy on which the response to a query depends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CopyVersion {
+    /// A number that increases whenever the queried part of the copy changes.
     pub index: u64,
+    /// True if the copy is following a trustworthy server (protocol G1).
     pub is_current: bool,
+}
+
+impl CopyVersion {
+    /// Returns whether a response of this version will do for a request that has seen `wanted`.
+    fn satisfies(self, wanted: Self) -> bool {
+        self.index >= wanted.index && self.is_current == wanted.is_current
+    }
 }
 
 impl Coalescer {
@@ -34,34 +58,37 @@ impl Coalescer {
         render: impl Future<Output = Result<HttpResponse, ApiError>>,
     ) -> Result<HttpResponse, ApiError> {
         let wanted = version();
-        let latest = self.latest_of(key);
-        let mut latest = latest.lock().await;
-        // An outdated response is dropped first, because the next one may need its room.
-        latest.take_if(|(has, _)| has.index < wanted.index || has.is_current != wanted.is_current);
+        let slot = self.slot_of(key);
+        let mut latest = slot.lock().await;
 
-        let (_, response) = match &mut *latest {
+        // An outdated response is dropped first, because the next one may need its room.
+        latest.take_if(|rendered| !rendered.version.satisfies(wanted));
+
+        let rendered = match &mut *latest {
             Some(rendered) => rendered,
             None => {
-                // Lets the other requests that the same change has woken join this one.
+                // Let the other requests that the same change has woken join this one.
                 tokio::task::yield_now().await;
-                let before = version();
-                latest.insert((before, render.await?.map(Arc::new)))
+                let version = version();
+                let response = render.await?.map(Arc::new);
+                latest.insert(Rendered { version, response })
             }
         };
-        Ok(response.clone().map(ResponseBody::sharing))
+        Ok(rendered.response.clone().map(ResponseBody::sharing))
     }
 
-    fn latest_of(&self, key: String) -> Arc<LatestResponse> {
-        let mut queries = self.queries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(latest) = queries.get(&key).and_then(Weak::upgrade) {
-            return latest;
+    /// Returns the slot of a query, and creates it if no equal query is in progress.
+    fn slot_of(&self, key: String) -> Arc<Slot> {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(slot) = slots.get(&key).and_then(Weak::upgrade) {
+            return slot;
         }
 
-        // Clients can make up any number of queries.
-        queries.retain(|_, latest| latest.strong_count() > 0);
-        let latest = Arc::default();
-        queries.insert(key, Arc::downgrade(&latest));
-        latest
+        // Forget the unused slots, because clients can make up any number of queries.
+        slots.retain(|_, slot| slot.strong_count() > 0);
+        let slot = Arc::default();
+        slots.insert(key, Arc::downgrade(&slot));
+        slot
     }
 }
 

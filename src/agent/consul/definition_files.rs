@@ -1,5 +1,18 @@
-//! Reads Consul's configuration directory. A definition in a file is rewritten into the body of the
-//! request that registers it, so both accept the same features.
+//! Reads the services and checks that are defined in Consul's configuration directories.
+//!
+//! A file is a JSON object of *settings*. The settings `service`, `services`, `check` and `checks`
+//! contain *definitions*, and all other settings are reported as having no effect:
+//!
+//! ```json
+//! {"service": {"name": "web", "port": 80}, "check": {"id": "c", "service_id": "web", "ttl": "9s"}}
+//! ```
+//!
+//! Each definition is rewritten into the body of the request that would register it, so that files
+//! and requests accept the same features.
+//!
+//! A mistake in a file must not remove a running service (protocol G9). Reading therefore never
+//! fails as a whole. It reports each error, and remembers which ids a broken file may have been
+//! meant to define, so that the loader can keep their registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,13 +37,16 @@ pub struct DefinitionReport {
     pub text: String,
 }
 
+/// The outcome for the subject of a [`DefinitionReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DefinitionVerdict {
+    /// A definition that is valid, and may be registered.
     Works,
     /// A setting of Consul's agent, which has no effect here.
     Ignored,
     /// A valid definition that no server has authorised, because none has responded.
     Unverified,
+    /// A file or a definition that is unreadable, invalid or rejected.
     Fails,
 }
 
@@ -38,58 +54,72 @@ pub enum DefinitionVerdict {
 #[derive(Debug)]
 pub(super) struct FileDefinition {
     pub path: String,
+    /// The access token with which the definition is registered.
     pub token: AccessToken,
     pub body: DefinitionBody,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum DefinitionBody {
-    Service(ServiceDefinition, Vec<LocalCheck>),
-    /// A check, after the id of its service if it has one.
-    Check(Option<String>, LocalCheck),
+    Service {
+        service: ServiceDefinition,
+        checks: Vec<LocalCheck>,
+    },
+    /// A check that is defined on its own. Without a service, it applies to the whole machine.
+    Check {
+        service_id: Option<String>,
+        check: LocalCheck,
+    },
 }
 
 /// The content of all directories.
 ///
-/// Invariants:
+/// These invariants hold once [`DefinitionFiles::read`] has returned:
 /// - No two definitions have an id in common, and the services come before the checks.
 /// - A service is left out if one of its checks is invalid, or it would get traffic while failing.
 #[derive(Debug, Default)]
 pub(super) struct DefinitionFiles {
     pub definitions: Vec<FileDefinition>,
-    /// Everything that is not in `definitions`.
+    /// The reports about everything that is not in `definitions`.
     pub reports: Vec<DefinitionReport>,
     /// The ids that are defined, validly or not.
     declared: BTreeSet<DefinitionId>,
-    /// The services with an invalid check, each with the path of that check.
-    unchecked: BTreeMap<String, String>,
-    /// The texts that cannot be read as definitions, each after the path of its file.
-    unparsed: Vec<(String, String)>,
+    /// The path of a file with an invalid check, by the id of that check's service.
+    invalid_checks: BTreeMap<String, String>,
+    unparsed: Vec<UnparsedText>,
 }
 
-impl FileDefinition {
-    pub fn id(&self) -> DefinitionId {
-        match &self.body {
-            DefinitionBody::Service(service, _) => DefinitionId::Service(service.id.clone()),
-            DefinitionBody::Check(_, check) => DefinitionId::Check(check.id().to_owned()),
-        }
-    }
+/// A file or a setting that cannot be read as definitions, but may have been meant to contain some.
+#[derive(Debug)]
+struct UnparsedText {
+    path: String,
+    text: String,
 }
 
 impl DefinitionFiles {
     /// Reads the files in the order of their names, without subdirectories. Blocks the thread.
-    /// `running` has the services that are registered, each with its file.
+    /// `running` has the services that are registered, each with the path of its file.
     pub fn read(config: &Config, running: &BTreeSet<(DefinitionId, String)>) -> Self {
         let mut files = Self::default();
         for directory in &config.config_dirs {
             match list_files(directory) {
-                Ok(paths) => paths.iter().for_each(|path| files.read_file(path, config)),
+                Ok(paths) => {
+                    for path in paths {
+                        files.read_file(&path, config);
+                    }
+                }
                 Err(error) => files.fail(&directory.display().to_string(), unreadable(&error)),
             }
         }
-        // A new file must not take an id from a running service.
-        files.definitions.sort_by_key(|it| !running.contains(&(it.id(), it.path.clone())));
+
+        // The first definition of an id wins. The running services are moved to the front, so that
+        // a new file cannot take their ids.
+        files.definitions.sort_by_key(|definition| {
+            let is_running = running.contains(&(definition.id(), definition.path.clone()));
+            !is_running
+        });
         files.reject_duplicates();
+
         files.attach_checks();
         files
     }
@@ -97,7 +127,8 @@ impl DefinitionFiles {
     /// Returns whether a file defines an id, or may define it in a text that cannot be parsed.
     pub fn may_define(&self, id: &DefinitionId) -> bool {
         let (DefinitionId::Service(name) | DefinitionId::Check(name)) = id;
-        self.declared.contains(id) || self.unparsed.iter().any(|(_, text)| mentions(text, name))
+        self.declared.contains(id)
+            || self.unparsed.iter().any(|unparsed| mentions(&unparsed.text, name))
     }
 
     fn fail(&mut self, path: &str, text: String) {
@@ -114,16 +145,8 @@ impl DefinitionFiles {
             Ok(text) => text,
             Err(error) => return self.fail(path, unreadable(&error)),
         };
-        let parsed = if path.ends_with(".hcl") {
-            Err(format!(
-                "HCL is not supported: run `hcl2json '{path}' > '{path}.json'`, compare the two \
-                 files, and then move the original away"
-            ))
-        } else {
-            serde_json::from_str::<Map<_, _>>(&text)
-                .map_err(|error| format!("invalid JSON: {error}; correct or delete the file"))
-        };
-        match parsed {
+
+        match parse_settings(path, &text) {
             Ok(settings) => {
                 for (key, value) in settings {
                     self.read_setting(path, &key, value, config);
@@ -131,120 +154,121 @@ impl DefinitionFiles {
             }
             Err(reason) => {
                 self.fail(path, reason);
-                self.unparsed.push((path.clone(), text));
+                self.unparsed.push(UnparsedText { path: path.clone(), text });
             }
         }
     }
 
     fn read_setting(&mut self, path: &str, key: &str, value: Value, config: &Config) {
-        let blocks = blocks(key, unwrap_blocks(value.clone()));
-        match (key.to_ascii_lowercase().as_str(), blocks) {
-            ("service" | "services", Ok(blocks)) => {
-                blocks.into_iter().for_each(|fields| self.add_service(path, fields, config))
+        let lowercase_key = key.to_ascii_lowercase();
+        match lowercase_key.as_str() {
+            "service" | "services" => {
+                for fields in self.read_blocks(path, key, value) {
+                    self.add_service(path, fields, config);
+                }
             }
-            ("check" | "checks", Ok(blocks)) => {
-                blocks.into_iter().for_each(|fields| self.add_check(path, fields))
-            }
-            ("service" | "services" | "check" | "checks", Err(error)) => {
-                self.fail(path, error.to_string())
+            "check" | "checks" => {
+                for fields in self.read_blocks(path, key, value) {
+                    self.add_check(path, fields);
+                }
             }
             // A misspelled or missing key must not look like the removal of a service.
             _ if resembles_definition(key, &value) => {
                 let advice = r#"write a definition as {"service": {…}} or {"check": {…}}"#;
                 self.fail(path, format!("{key:?} is not a setting: {advice}"));
-                self.unparsed.push((path.to_owned(), value.to_string()));
+                self.unparsed.push(UnparsedText { path: path.to_owned(), text: value.to_string() });
             }
-            (lower, _) => self.reports.push(DefinitionReport {
+            _ => self.reports.push(DefinitionReport {
                 path: path.to_owned(),
                 verdict: DefinitionVerdict::Ignored,
-                text: format!("setting {key:?} has no effect{}", setting_advice(lower)),
+                text: format!("setting {key:?} has no effect{}", setting_advice(&lowercase_key)),
             }),
         }
     }
 
-    fn add_service(&mut self, path: &str, fields: BodyFields, config: &Config) {
-        let id = DefinitionId::Service(id_of(&fields));
-        self.add(path, id, fields, |fields, source| {
-            let (service, checks) = read_service(rewrite_service(fields)?, source, config)?;
-            Ok(DefinitionBody::Service(service, checks))
-        });
+    /// Returns the objects in a setting. If it has anything else, reports that and returns none.
+    fn read_blocks(&mut self, path: &str, key: &str, value: Value) -> Vec<BodyFields> {
+        match parse_blocks(key, unwrap_blocks(value)) {
+            Ok(blocks) => blocks,
+            Err(error) => {
+                self.fail(path, error.to_string());
+                Vec::new()
+            }
+        }
     }
 
+    /// Adds a service, or reports why it is invalid.
+    fn add_service(&mut self, path: &str, fields: BodyFields, config: &Config) {
+        let id = DefinitionId::Service(id_of(&fields));
+        self.declared.insert(id.clone());
+
+        match FileDefinition::of_service(path, fields, config) {
+            Ok(definition) => self.definitions.push(definition),
+            Err(error) => self.fail(path, format!("{id}: {error}")),
+        }
+    }
+
+    /// Adds a check that is defined on its own, or reports why it is invalid.
     fn add_check(&mut self, path: &str, mut fields: BodyFields) {
+        // A request needs a name for its check, whereas an id is enough in a file.
         let id = id_of(&fields);
-        let service_id = fields.text("ServiceID");
         if fields.text("Name").is_none() && !id.is_empty() {
             fields.set("Name", id.clone());
         }
-        let is_valid = self.add(path, DefinitionId::Check(id), fields, |fields, source| {
-            let (service_id, check) = read_separate_check(fields, source)?;
-            Ok(DefinitionBody::Check(service_id, check))
-        });
-        if !is_valid && let Some(service_id) = service_id {
-            self.unchecked.insert(service_id, path.to_owned());
-        }
-    }
-
-    /// Adds a definition, or reports why it is invalid. Returns whether it is valid.
-    fn add(
-        &mut self,
-        path: &str,
-        id: DefinitionId,
-        mut fields: BodyFields,
-        read: impl FnOnce(BodyFields, DefinitionSource) -> Result<DefinitionBody, ApiError>,
-    ) -> bool {
+        let id = DefinitionId::Check(id);
         self.declared.insert(id.clone());
-        let result = take_token(&mut fields).and_then(|token| {
-            let body = read(fields, DefinitionSource::File(path.to_owned()))?;
-            self.definitions.push(FileDefinition { path: path.to_owned(), token, body });
-            Ok(())
-        });
-        result.map_err(|error| self.fail(path, format!("{id}: {error}"))).is_ok()
+
+        let service_id = fields.text("ServiceID");
+        match FileDefinition::of_check(path, fields) {
+            Ok(definition) => self.definitions.push(definition),
+            Err(error) => {
+                self.fail(path, format!("{id}: {error}"));
+                if let Some(service_id) = service_id {
+                    self.invalid_checks.insert(service_id, path.to_owned());
+                }
+            }
+        }
     }
 
     /// Rejects each definition that has an id of an earlier one.
     fn reject_duplicates(&mut self) {
-        let mut paths = BTreeMap::new();
+        let mut path_by_id = BTreeMap::new();
         for definition in std::mem::take(&mut self.definitions) {
-            let mut ids = vec![definition.id()];
-            if let DefinitionBody::Service(_, checks) = &definition.body {
-                ids.extend(checks.iter().map(|check| DefinitionId::Check(check.id().to_owned())));
-            }
-            let Some((id, first)) = ids.iter().find_map(|id| paths.get_key_value(id)) else {
-                paths.extend(ids.into_iter().map(|id| (id, definition.path.clone())));
-                self.definitions.push(definition);
-                continue;
-            };
-            let reason = format!("{first} already defines the {id}: give each its own \"id\"");
-            self.fail(&definition.path, format!("{}: {reason}", definition.id()));
-            if let DefinitionBody::Check(Some(service_id), _) = definition.body {
-                self.unchecked.insert(service_id, definition.path);
-            }
-        }
-    }
+            let ids = definition.all_ids();
+            let duplicate = ids.iter().find_map(|id| path_by_id.get_key_value(id));
 
-    /// Returns a file with a check of this service that is invalid or cannot be parsed.
-    fn invalid_check_of(&self, service_id: &str) -> Option<&String> {
-        let has_check = |line: &str| line.contains("service_id") && mentions(line, service_id);
-        let unparsed = self.unparsed.iter().find(|(_, text)| text.lines().any(has_check));
-        self.unchecked.get(service_id).or(unparsed.map(|(path, _)| path))
+            if let Some((id, first_path)) = duplicate {
+                let reason =
+                    format!("{first_path} already defines the {id}: give each its own \"id\"");
+                self.fail(&definition.path, format!("{}: {reason}", definition.id()));
+                if let DefinitionBody::Check { service_id: Some(service_id), .. } = definition.body
+                {
+                    self.invalid_checks.insert(service_id, definition.path);
+                }
+                continue;
+            }
+
+            for id in ids {
+                path_by_id.insert(id, definition.path.clone());
+            }
+            self.definitions.push(definition);
+        }
     }
 
     /// Moves each separate check into its service, so that both are registered or neither is.
     fn attach_checks(&mut self) {
-        let (services, mut separate) = std::mem::take(&mut self.definitions)
-            .into_iter()
-            .partition::<Vec<_>, _>(|it| matches!(it.body, DefinitionBody::Service(..)));
+        let (services, mut separate_checks): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.definitions)
+                .into_iter()
+                .partition(|definition| matches!(definition.body, DefinitionBody::Service { .. }));
+
         for mut definition in services {
-            let DefinitionBody::Service(service, checks) = &mut definition.body else { continue };
-            separate.retain(|other| match &other.body {
-                DefinitionBody::Check(Some(id), check) if *id == service.id => {
-                    checks.push(check.clone());
-                    false
-                }
-                DefinitionBody::Check(..) | DefinitionBody::Service(..) => true,
-            });
-            match self.invalid_check_of(&service.id) {
+            let DefinitionBody::Service { service, checks } = &mut definition.body else {
+                continue;
+            };
+            checks.extend(take_checks_of(&service.id, &mut separate_checks));
+
+            match self.file_with_invalid_check(&service.id) {
                 Some(path) => {
                     let text = format!("{}: correct its check in {path} first", definition.id());
                     self.fail(&definition.path, text);
@@ -252,22 +276,107 @@ impl DefinitionFiles {
                 None => self.definitions.push(definition),
             }
         }
-        self.definitions.extend(separate);
+
+        // The remaining checks apply to the machine, or to services that are not among these.
+        self.definitions.extend(separate_checks);
+    }
+
+    /// Returns the path of a file with a check of this service that is invalid or cannot be parsed.
+    fn file_with_invalid_check(&self, service_id: &str) -> Option<&String> {
+        if let Some(path) = self.invalid_checks.get(service_id) {
+            return Some(path);
+        }
+
+        // In a text that cannot be parsed, look for a line such as `service_id = "web"`.
+        for UnparsedText { path, text } in &self.unparsed {
+            if text.lines().any(|line| line.contains("service_id") && mentions(line, service_id)) {
+                return Some(path);
+            }
+        }
+        None
     }
 }
 
+impl FileDefinition {
+    fn of_service(path: &str, mut fields: BodyFields, config: &Config) -> Result<Self, ApiError> {
+        let token = take_token(&mut fields)?;
+        let source = DefinitionSource::File(path.to_owned());
+        let (service, checks) = read_service(rewrite_service(fields)?, source, config)?;
+        Ok(Self { path: path.to_owned(), token, body: DefinitionBody::Service { service, checks } })
+    }
+
+    fn of_check(path: &str, mut fields: BodyFields) -> Result<Self, ApiError> {
+        let token = take_token(&mut fields)?;
+        let source = DefinitionSource::File(path.to_owned());
+        let (service_id, check) = read_separate_check(fields, source)?;
+        Ok(Self { path: path.to_owned(), token, body: DefinitionBody::Check { service_id, check } })
+    }
+
+    pub fn id(&self) -> DefinitionId {
+        match &self.body {
+            DefinitionBody::Service { service, .. } => DefinitionId::Service(service.id.clone()),
+            DefinitionBody::Check { check, .. } => DefinitionId::Check(check.id().to_owned()),
+        }
+    }
+
+    /// Returns the definition's own id, and the ids of the checks within it.
+    fn all_ids(&self) -> Vec<DefinitionId> {
+        let mut ids = vec![self.id()];
+        if let DefinitionBody::Service { checks, .. } = &self.body {
+            ids.extend(checks.iter().map(|check| DefinitionId::Check(check.id().to_owned())));
+        }
+        ids
+    }
+}
+
+/// Removes the separate checks of a service from the definitions, and returns them.
+fn take_checks_of(service_id: &str, definitions: &mut Vec<FileDefinition>) -> Vec<LocalCheck> {
+    let mut checks = Vec::new();
+    for definition in std::mem::take(definitions) {
+        match definition.body {
+            DefinitionBody::Check { service_id: Some(id), check } if id == service_id => {
+                checks.push(check)
+            }
+            DefinitionBody::Check { .. } | DefinitionBody::Service { .. } => {
+                definitions.push(definition)
+            }
+        }
+    }
+    checks
+}
+
+/// Lists the JSON and HCL files of a directory, sorted by name.
 fn list_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut paths = entries.collect::<Result<Vec<_>, _>>()?;
-    // Reading a pipe would hang. A broken link stays in the list, so that it counts as a bad file.
-    paths.retain(|path| {
-        path.extension().is_some_and(|it| it == "json" || it == "hcl")
-            && (path.is_file() || !path.exists())
-    });
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let extension = path.extension().unwrap_or_default();
+        if extension != "json" && extension != "hcl" {
+            continue;
+        }
+
+        // Reading a pipe would hang. A broken link is listed, so that it counts as a bad file.
+        if path.is_file() || !path.exists() {
+            paths.push(path);
+        }
+    }
     paths.sort();
     Ok(paths)
 }
 
+/// Parses the text of a file. The error tells the operator what to do.
+fn parse_settings(path: &str, text: &str) -> Result<Map<String, Value>, String> {
+    if path.ends_with(".hcl") {
+        return Err(format!(
+            "HCL is not supported: run `hcl2json '{path}' > '{path}.json'`, compare the two \
+             files, and then move the original away"
+        ));
+    }
+    serde_json::from_str(text)
+        .map_err(|error| format!("invalid JSON: {error}; correct or delete the file"))
+}
+
+/// Returns whether a text contains an id in quotes.
 fn mentions(text: &str, id: &str) -> bool {
     text.contains(&format!("\"{id}\""))
 }
@@ -278,8 +387,10 @@ fn resembles_definition(key: &str, value: &Value) -> bool {
         ("name" | "port" | "service_id" | "interval" | "ttl", _) => true,
         // These settings of Consul have such fields too.
         ("config_entries" | "node_meta" | "ui_config" | "watches", _) => false,
-        (_, Value::Object(fields)) => fields.iter().any(|(key, it)| resembles_definition(key, it)),
-        (_, Value::Array(items)) => items.iter().any(|it| resembles_definition(key, it)),
+        (_, Value::Object(fields)) => {
+            fields.iter().any(|(name, field)| resembles_definition(name, field))
+        }
+        (_, Value::Array(items)) => items.iter().any(|item| resembles_definition(key, item)),
         _ => false,
     }
 }
@@ -288,6 +399,7 @@ fn unreadable(error: &std::io::Error) -> String {
     format!("cannot be read: {error}; make it readable for the agent's user")
 }
 
+/// Returns the id of a definition that may be invalid, or an empty string if it has none.
 fn id_of(fields: &BodyFields) -> String {
     fields.text("ID").or(fields.text("CheckID")).or(fields.text("Name")).unwrap_or_default()
 }
@@ -297,18 +409,24 @@ fn take_token(fields: &mut BodyFields) -> Result<AccessToken, ApiError> {
     AccessToken::new(&text).map_err(|error| ApiError::bad(error.to_string()))
 }
 
-/// Reads one object, or a list of objects.
-fn blocks(key: &str, value: Value) -> Result<Vec<BodyFields>, ApiError> {
+/// Parses one object, or a list of objects. HCL calls such an object a block.
+fn parse_blocks(key: &str, value: Value) -> Result<Vec<BodyFields>, ApiError> {
     let items = match value {
         Value::Null => Vec::new(),
         Value::Array(items) => items,
         single => vec![single],
     };
-    let fields_of = |item| match item {
-        Value::Object(object) => Ok(BodyFields::of(object)),
-        _ => Err(ApiError::bad(format!("{key:?} has to be an object, or a list of objects"))),
-    };
-    items.into_iter().map(fields_of).collect()
+
+    let mut blocks = Vec::new();
+    for item in items {
+        let Value::Object(object) = item else {
+            return Err(ApiError::bad(format!(
+                "{key:?} has to be an object, or a list of objects"
+            )));
+        };
+        blocks.push(BodyFields::of(object));
+    }
+    Ok(blocks)
 }
 
 /// Replaces each list of a single object with that object, at any depth. Converters from HCL write
@@ -319,18 +437,20 @@ fn unwrap_blocks(value: Value) -> Value {
             unwrap_blocks(items.remove(0))
         }
         Value::Object(object) => {
-            object.into_iter().map(|(key, it)| (key, unwrap_blocks(it))).collect()
+            object.into_iter().map(|(name, field)| (name, unwrap_blocks(field))).collect()
         }
         Value::Array(items) => items.into_iter().map(unwrap_blocks).collect(),
         other => other,
     }
 }
 
+/// Rewrites a service from a file into the body of a request, with all its checks in `Checks`.
 fn rewrite_service(mut fields: BodyFields) -> Result<BodyFields, ApiError> {
     let mut checks = Vec::new();
     // Consul numbers the checks of a file in this order, and those of a request in the other.
     for key in ["checks", "check"] {
-        for mut check in blocks(key, fields.take_or_default(key)?)? {
+        for mut check in parse_blocks(key, fields.take_or_default(key)?)? {
+            // A check is registered with the access token of its service, so its own is dropped.
             take_token(&mut check)?;
             if let Some(id) = check.take::<String>("ID")? {
                 check.set("CheckID", id);
@@ -384,8 +504,8 @@ mod tests {
             files.attach_checks();
 
             let checks = files.definitions.iter().map(|definition| match &definition.body {
-                DefinitionBody::Service(_, checks) => checks.len(),
-                DefinitionBody::Check(..) => panic!("a check has lost its service: {files:?}"),
+                DefinitionBody::Service { checks, .. } => checks.len(),
+                DefinitionBody::Check { .. } => panic!("a check has lost its service: {files:?}"),
             });
             assert_eq!(Vec::from_iter(checks), expected_checks, "{files:?}");
             assert_eq!(files.reports.len(), expected_reports, "{files:?}");

@@ -1,12 +1,26 @@
-//! The bodies that define a service or a check, with Consul's defaults and limits.
+//! Parses the JSON that defines a service or a check, with Consul's defaults and limits.
+//!
+//! A *check* decides whether a service, or the whole machine, is healthy. A *TTL check* expects
+//! regular heartbeats from the program, whereas a *probe* is an HTTP request or a TCP connection
+//! that the agent makes at an interval. A check is defined within its service, as below, or by a
+//! separate request.
+//!
+//! ```json
+//! {"Name": "web", "Port": 80, "Check": {"HTTP": "http://localhost/health", "Interval": "10s"}}
+//! ```
+//!
+//! Each function takes the fields that it knows out of a [`BodyFields`], and any field that is left
+//! over is rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_api::Group;
 use serde_json::{Map, Value};
 
 use super::fields::BodyFields;
 use super::response::ApiError;
+use super::shapes::NODE_CHECK_ID;
 use crate::catalog::{Host, TaggedAddress, Weights};
 use crate::config::Config;
 use crate::health::{HealthProbe, HealthStatus, HttpProbe, Redirects, Thresholds};
@@ -14,14 +28,21 @@ use crate::registrations::{
     CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition,
 };
 
+/// The shortest interval of a probe. A shorter one is raised to this.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The timeout of a probe whose definition has none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The shortest `DeregisterCriticalServiceAfter`. A shorter one is raised to this.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
+/// Consul's limits on the metadata of a service. Lengths are in bytes.
 const META_PAIRS_MAX: usize = 64;
 const META_KEY_LEN_MAX: usize = 128;
 const META_VALUE_LEN_MAX: usize = 512;
 /// An id has to fit into the URL that deregisters it, even if every byte is escaped.
 const ID_LEN_MAX: usize = 1_024;
+/// The ids of the checks that stand for maintenance, which clients may not define themselves.
+const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
+const NODE_MAINTENANCE_ID: &str = "_node_maintenance";
 
 /// Reads the body of `agent/service/register`, or a service in a file.
 pub(super) fn read_service(
@@ -39,40 +60,70 @@ pub(super) fn read_service(
             DefinitionSource::ServiceInFile
         }
     };
+
     let service = ServiceDefinition {
-        name: name.parse().map_err(|error| {
-            ApiError::bad(format!("a service is a group in Quorate, and {error}"))
-        })?,
+        name: read_group(&name)?,
         host: read_host(address.as_deref(), config)?,
         has_address: address.is_some(),
         port: fields.take_or_default("Port")?,
         tags: fields.take_or_default("Tags")?,
         meta: read_meta(fields.take_or_default("Meta")?)?,
         tagged_addresses: read_tagged_addresses(fields.take_or_default("TaggedAddresses")?)?,
-        weights: fields.take("Weights")?.map(read_weights).transpose()?.unwrap_or_default(),
+        weights: read_weights(fields.take("Weights")?)?,
         // Only the agent can change the tags, so this flag is merely stored and returned.
         enable_tag_override: fields.take_or_default("EnableTagOverride")?,
         id,
         source,
     };
 
-    let single = fields.take("Check")?.map(BodyFields::of).filter(|check| !check.is_void());
-    let several = fields.take_or_default::<Vec<_>>("Checks")?.into_iter().map(BodyFields::of);
-    let all = single.into_iter().chain(several).collect::<Vec<_>>();
+    let check_fields = take_checks(&mut fields)?;
     fields.finish()?;
 
-    let is_numbered = all.len() > 1;
-    let mut checks = Vec::new();
-    for (index, mut fields) in all.into_iter().enumerate() {
-        let number = if is_numbered { format!(":{}", index + 1) } else { String::new() };
-        let id =
-            fields.take("CheckID")?.unwrap_or_else(|| format!("service:{}{number}", service.id));
-        let name = fields.take("Name")?.unwrap_or_else(|| format!("Service '{name}' check"));
-        // A check within a service belongs to that service.
-        fields.take::<String>("ServiceID")?;
-        checks.push(read_check(fields, id, name, source_of_checks.clone())?);
-    }
+    let checks = read_checks_of_service(check_fields, &service.id, &name, &source_of_checks)?;
     Ok((service, checks))
+}
+
+/// Takes the checks within a service, which may have both a single `Check` and a list of `Checks`.
+fn take_checks(fields: &mut BodyFields) -> Result<Vec<BodyFields>, ApiError> {
+    let mut checks = Vec::new();
+    if let Some(object) = fields.take("Check")? {
+        // A client that sends every field sends an empty check if it wants none.
+        let check = BodyFields::of(object);
+        if !check.are_all_zero() {
+            checks.push(check);
+        }
+    }
+
+    for object in fields.take_or_default::<Vec<_>>("Checks")? {
+        checks.push(BodyFields::of(object));
+    }
+    Ok(checks)
+}
+
+/// Reads the checks within a service. As in Consul, the default id is `service:web` for the only
+/// check of `web`, and `service:web:1`, `service:web:2` and so on if there are several.
+fn read_checks_of_service(
+    check_fields: Vec<BodyFields>,
+    service_id: &str,
+    service_name: &str,
+    source: &DefinitionSource,
+) -> Result<Vec<LocalCheck>, ApiError> {
+    let is_numbered = check_fields.len() > 1;
+    let mut checks = Vec::new();
+    for (index, mut fields) in check_fields.into_iter().enumerate() {
+        let id = match fields.take("CheckID")? {
+            Some(id) => id,
+            None if is_numbered => format!("service:{service_id}:{}", index + 1),
+            None => format!("service:{service_id}"),
+        };
+        let name =
+            fields.take("Name")?.unwrap_or_else(|| format!("Service '{service_name}' check"));
+
+        // The check belongs to the enclosing service, whichever service it names.
+        fields.take::<String>("ServiceID")?;
+        checks.push(read_check(fields, id, name, source.clone())?);
+    }
+    Ok(checks)
 }
 
 /// Reads the body of `agent/check/register`. Also returns the id of the check's service.
@@ -82,29 +133,37 @@ pub(super) fn read_separate_check(
 ) -> Result<(Option<String>, LocalCheck), ApiError> {
     let name = fields.take::<String>("Name")?.ok_or_else(|| ApiError::bad("Missing check name"))?;
     let id = fields.take("ID")?.or(fields.take("CheckID")?).unwrap_or_else(|| name.clone());
-    Ok((fields.take("ServiceID")?, read_check(fields, id, name, source)?))
+    let service_id = fields.take("ServiceID")?;
+    let check = read_check(fields, id, name, source)?;
+    Ok((service_id, check))
 }
 
 pub(super) fn read_status(text: &str) -> Result<HealthStatus, ApiError> {
-    let invalid = || {
+    HealthStatus::parse(text).ok_or_else(|| {
         ApiError::bad(format!("Invalid check status: {text:?}. Send passing, warning or critical"))
-    };
-    HealthStatus::parse(text).ok_or_else(invalid)
+    })
 }
 
-/// Returns the check that puts a service, or else the machine, into maintenance.
+/// Returns the check that puts a service into maintenance, or the machine if there is no service.
+/// Maintenance is simply a check that is always critical.
 pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) -> LocalCheck {
-    let (id, name, subject) = match service_id {
-        Some(id) => (format!("_service_maintenance:{id}"), "Service Maintenance Mode", "service"),
-        None => ("_node_maintenance".to_owned(), "Node Maintenance Mode", "node"),
+    let id = match service_id {
+        Some(service_id) => format!("{SERVICE_MAINTENANCE_PREFIX}{service_id}"),
+        None => NODE_MAINTENANCE_ID.to_owned(),
     };
+    let (name, subject) = match service_id {
+        Some(_) => ("Service Maintenance Mode", "service"),
+        None => ("Node Maintenance Mode", "node"),
+    };
+    let notes = match reason {
+        Some(reason) => reason.to_owned(),
+        None => format!("This {subject} is in maintenance. No reason was given."),
+    };
+
     let definition = CheckDefinition {
         id,
         name: name.to_owned(),
-        notes: reason.map_or_else(
-            || format!("This {subject} is in maintenance. No reason was given."),
-            str::to_owned,
-        ),
+        notes,
         kind: CheckKind::Maintenance,
         output_len_max: 0,
         deregister_after: None,
@@ -122,23 +181,31 @@ fn check_id_len(id: String) -> Result<String, ApiError> {
     Ok(id)
 }
 
+fn read_group(name: &str) -> Result<Group, ApiError> {
+    name.parse()
+        .map_err(|error| ApiError::bad(format!("a service is a group in Quorate, and {error}")))
+}
+
 fn read_host(address: Option<&str>, config: &Config) -> Result<Host, ApiError> {
     match address {
         Some(text) => text
             .parse()
             .map_err(|error| ApiError::bad(format!("Invalid service address {text:?}: {error}"))),
-        // The table never publishes the service while this address is only a placeholder.
+        // Until the agent has detected its address, this is a placeholder. The service is never
+        // published with the placeholder.
         None => Ok(config.own_address()),
     }
 }
 
+/// Checks the metadata of a service against Consul's limits. A null value becomes an empty string.
 fn read_meta(meta: BTreeMap<String, Option<String>>) -> Result<BTreeMap<String, String>, ApiError> {
     let invalid = |reason: String| Err(ApiError::bad(format!("Invalid Service Meta: {reason}")));
     if meta.len() > META_PAIRS_MAX {
         return invalid(format!("send at most {META_PAIRS_MAX} pairs"));
     }
+
     for (key, value) in &meta {
-        let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+        let is_word = key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !is_word || !(1..=META_KEY_LEN_MAX).contains(&key.len()) {
             return invalid(format!(
                 "the key {key:?} has to be 1 to {META_KEY_LEN_MAX} letters, digits, - or _"
@@ -155,6 +222,7 @@ fn read_meta(meta: BTreeMap<String, Option<String>>) -> Result<BTreeMap<String, 
             ));
         }
     }
+
     Ok(meta.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
 }
 
@@ -165,46 +233,59 @@ fn read_tagged_addresses(
     for (tag, object) in objects {
         let mut fields = BodyFields::of(object);
         let address = fields.take_or_default("Address")?;
-        addresses.insert(tag, TaggedAddress { address, port: fields.take_or_default("Port")? });
+        let port = fields.take_or_default("Port")?;
         fields.finish()?;
+        addresses.insert(tag, TaggedAddress { address, port });
     }
     Ok(addresses)
 }
 
-fn read_weights(object: Map<String, Value>) -> Result<Weights, ApiError> {
+fn read_weights(object: Option<Map<String, Value>>) -> Result<Weights, ApiError> {
+    let Some(object) = object else { return Ok(Weights::default()) };
+
     let mut fields = BodyFields::of(object);
     let weights = Weights {
         passing: fields.take_or_default("Passing")?,
         warning: fields.take_or_default("Warning")?,
     };
     fields.finish()?;
+
     if weights.passing == 0 {
         return Err(ApiError::bad("Invalid Weights: Passing has to be at least 1"));
     }
     Ok(weights)
 }
 
+/// Reads the fields of a check, apart from its id, its name and its service.
 fn read_check(
     mut fields: BodyFields,
     id: String,
     name: String,
     source: DefinitionSource,
 ) -> Result<LocalCheck, ApiError> {
-    if id.starts_with("_service_maintenance:")
-        || ["_node_maintenance", "serfHealth"].contains(&id.as_str())
-    {
+    let is_reserved = id.starts_with(SERVICE_MAINTENANCE_PREFIX)
+        || id == NODE_MAINTENANCE_ID
+        || id == NODE_CHECK_ID;
+    if is_reserved {
         return Err(invalid_check(format!("the id {id:?} is reserved, so choose another one")));
     }
-    let status = fields
-        .take::<String>("Status")?
-        .map_or(Ok(HealthStatus::Critical), |text| read_status(&text))?;
-    let output_len_max = fields.take::<usize>("OutputMaxSize")?.filter(|len| *len > 0);
+
+    // By default a check starts as critical, so that its service gets no traffic before it passes.
+    let status = match fields.take::<String>("Status")? {
+        Some(text) => read_status(&text)?,
+        None => HealthStatus::Critical,
+    };
+    let output_len_max = match fields.take::<usize>("OutputMaxSize")? {
+        None | Some(0) => OUTPUT_LEN_MAX,
+        Some(len) => len.min(OUTPUT_LEN_MAX),
+    };
     let deregister_after = fields.take_duration("DeregisterCriticalServiceAfter")?;
+
     let definition = CheckDefinition {
         id: check_id_len(id)?,
         name,
         notes: fields.take_or_default("Notes")?,
-        output_len_max: output_len_max.unwrap_or(OUTPUT_LEN_MAX).min(OUTPUT_LEN_MAX),
+        output_len_max,
         deregister_after: deregister_after.map(|after| after.max(DEREGISTER_AFTER_MIN)),
         kind: read_kind(fields)?,
         source,
@@ -220,10 +301,7 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     let timeout = fields.take_duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT);
     let thresholds = read_thresholds(&mut fields)?;
     let http = read_http(&mut fields)?.map(HealthProbe::Http);
-    let with_host = |address: String| {
-        if address.starts_with(':') { format!("localhost{address}") } else { address }
-    };
-    let tcp = fields.take("TCP")?.map(with_host).map(HealthProbe::Tcp);
+    let tcp = fields.take("TCP")?.map(with_default_host).map(HealthProbe::Tcp);
     fields.finish()?;
 
     match (ttl, http.or(tcp), interval) {
@@ -243,11 +321,20 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     }
 }
 
+/// Completes an address without a host, such as `:80`.
+fn with_default_host(address: String) -> String {
+    if address.starts_with(':') { format!("localhost{address}") } else { address }
+}
+
+/// Reads the numbers of consecutive results that change the status of a probe.
 fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
     let successes = fields.take_or_default("SuccessBeforePassing")?;
     let failures = fields.take_or_default("FailuresBeforeCritical")?;
-    let failures_before_warning =
-        fields.take("FailuresBeforeWarning")?.filter(|count| *count > 0).unwrap_or(failures);
+    let failures_before_warning = match fields.take("FailuresBeforeWarning")? {
+        None | Some(0) => failures,
+        Some(count) => count,
+    };
+
     if failures_before_warning > failures {
         return Err(invalid_check(
             "FailuresBeforeWarning must not exceed FailuresBeforeCritical".to_owned(),
@@ -256,13 +343,17 @@ fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
     Ok(Thresholds { successes, failures_before_warning, failures })
 }
 
+/// Reads an HTTP probe. Its other fields are taken even if the check has no URL, so that they are
+/// not rejected as unsupported.
 fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
+    let values_by_name: BTreeMap<String, Option<Vec<String>>> = fields.take_or_default("Header")?;
     let mut headers = Vec::new();
-    for (name, values) in
-        fields.take_or_default::<BTreeMap<String, Option<Vec<String>>>>("Header")?
-    {
-        headers.extend(values.into_iter().flatten().map(|value| (name.clone(), value)));
+    for (name, values) in values_by_name {
+        for value in values.unwrap_or_default() {
+            headers.push((name.clone(), value));
+        }
     }
+
     let method = fields.take("Method")?.unwrap_or_else(|| "GET".to_owned());
     let body = fields.take_or_default("Body")?;
     let verifies_certificate = !fields.take_or_default::<bool>("TLSSkipVerify")?;
@@ -271,14 +362,9 @@ fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
     } else {
         Redirects::Follow
     };
-    Ok(fields.take("HTTP")?.map(|url| HttpProbe {
-        url,
-        method,
-        headers,
-        body,
-        verifies_certificate,
-        redirects,
-    }))
+
+    let Some(url) = fields.take("HTTP")? else { return Ok(None) };
+    Ok(Some(HttpProbe { url, method, headers, body, verifies_certificate, redirects }))
 }
 
 fn invalid_check(reason: String) -> ApiError {

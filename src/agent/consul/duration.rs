@@ -1,4 +1,5 @@
-//! Durations in Go's format: `15000ms`, `1m30s`, `1.8656642436981201s`.
+//! Durations in Go's format, which is a sequence of decimal numbers that each have a unit:
+//! `15000ms`, `1m30s`, `1.8656642436981201s`.
 
 use std::time::Duration;
 
@@ -6,38 +7,56 @@ use super::response::ApiError;
 
 /// Parses a duration that is not negative. `field` names it in the error.
 pub(super) fn parse(field: &str, text: &str) -> Result<Duration, ApiError> {
-    let bad = || {
+    sum_terms(text).ok_or_else(|| {
         ApiError::bad(format!(
             "invalid duration {text:?}: {field} has to be a duration such as 500ms, 10s or 1m30s"
         ))
-    };
-    sum(text).ok_or_else(bad)
+    })
 }
 
-fn sum(text: &str) -> Option<Duration> {
+/// Adds up the terms of a duration, such as `1m` and `30s`. Returns `None` if the text is invalid.
+fn sum_terms(text: &str) -> Option<Duration> {
+    // Zero is the only number that needs no unit.
     if text == "0" {
         return Some(Duration::ZERO);
     }
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+
     let mut rest = text;
     let mut nanos = 0.0;
     loop {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        let unit = match unit {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3_600e9,
-            _ => return None,
-        };
-        nanos += number.parse::<f64>().ok()? * unit;
-        if after.is_empty() {
-            return (nanos < i64::MAX as f64).then(|| Duration::from_nanos(nanos.round() as u64));
+        let number_len = rest.find(|character| !is_numeric(character))?;
+        let (number, after_number) = rest.split_at(number_len);
+        let unit_len = after_number.find(is_numeric).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_len);
+
+        nanos += number.parse::<f64>().ok()? * nanos_per_unit(unit)?;
+        rest = after_unit;
+        if rest.is_empty() {
+            break;
         }
-        rest = after;
+    }
+
+    // Go stores a duration as a signed 64-bit number of nanoseconds.
+    if nanos >= i64::MAX as f64 {
+        return None;
+    }
+    Some(Duration::from_nanos(nanos.round() as u64))
+}
+
+fn is_numeric(character: char) -> bool {
+    character.is_ascii_digit() || character == '.'
+}
+
+fn nanos_per_unit(unit: &str) -> Option<f64> {
+    match unit {
+        "ns" => Some(1.0),
+        // Go accepts both the micro sign and the Greek letter mu.
+        "us" | "µs" | "μs" => Some(1e3),
+        "ms" => Some(1e6),
+        "s" => Some(1e9),
+        "m" => Some(60e9),
+        "h" => Some(3_600e9),
+        _ => None,
     }
 }
 
@@ -50,10 +69,10 @@ mod tests {
         for (text, ms) in
             [("0", 0), ("15000ms", 15_000), ("1m30s", 90_000), ("0.001s", 1), (".5h", 1_800_000)]
         {
-            assert_eq!(sum(text), Some(Duration::from_millis(ms)), "{text}");
+            assert_eq!(sum_terms(text), Some(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "10", "s", "-1s", "1.2.3s", "1d", "1s2", "99999999999999999999h"] {
-            assert_eq!(sum(text), None, "{text}");
+            assert_eq!(sum_terms(text), None, "{text}");
         }
     }
 }

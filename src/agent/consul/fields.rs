@@ -1,4 +1,12 @@
 //! The fields of a JSON object in a request, read as leniently as Consul's clients need.
+//!
+//! Clients spell a field in many ways (`ServiceID`, `service_id`), so names ignore case and
+//! underscores. Many clients also send every field that Consul has, and fill the unused ones with
+//! the *zero value* of their type in Go, such as `false`, `0` or `[]`.
+//!
+//! A handler takes the fields that it supports one by one, and then calls [`BodyFields::finish`].
+//! That call rejects any remaining field with a value other than zero, so that an unsupported
+//! feature is never silently ignored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +17,16 @@ use serde_json::{Map, Value};
 use super::duration;
 use super::response::ApiError;
 
-/// The fields that have not been consumed yet. Field names ignore case and underscores.
+/// The fields that have not been taken yet, by their normalised names.
 #[derive(Debug)]
-pub(super) struct BodyFields(BTreeMap<String, (String, Value)>);
+pub(super) struct BodyFields(BTreeMap<String, Field>);
+
+#[derive(Debug)]
+struct Field {
+    /// The name as the client has spelled it.
+    name: String,
+    value: Value,
+}
 
 impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
@@ -20,14 +35,26 @@ impl BodyFields {
             .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))
     }
 
+    /// Collects the fields of an object. A field that is null or an empty string counts as absent.
     pub fn of(object: Map<String, Value>) -> Self {
-        let present = object.into_iter().filter(|(_, value)| !value.is_null() && value != "");
-        Self(present.map(|(name, value)| (normalise(&name), (name, value))).collect())
+        let mut fields = BTreeMap::new();
+        for (name, value) in object {
+            if !value.is_null() && value != "" {
+                fields.insert(normalise(&name), Field { name, value });
+            }
+        }
+        Self(fields)
     }
 
+    /// Removes a field, and returns its value if it was present. Fails if it has the wrong type.
     pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ApiError> {
-        let value = self.0.remove(&normalise(name)).map(|(_, value)| serde_json::from_value(value));
-        value.transpose().map_err(|error| ApiError::bad(format!("Invalid {name}: {error}")))
+        let Some(field) = self.0.remove(&normalise(name)) else {
+            return Ok(None);
+        };
+        match serde_json::from_value(field.value) {
+            Ok(value) => Ok(Some(value)),
+            Err(error) => Err(ApiError::bad(format!("Invalid {name}: {error}"))),
+        }
     }
 
     pub fn take_or_default<T: DeserializeOwned + Default>(
@@ -37,18 +64,19 @@ impl BodyFields {
         Ok(self.take(name)?.unwrap_or_default())
     }
 
-    /// Returns the text of a field, without consuming the field.
+    /// Returns the text of a field, without taking the field.
     pub fn text(&self, name: &str) -> Option<String> {
-        Some(self.0.get(&normalise(name))?.1.as_str()?.to_owned())
+        let field = self.0.get(&normalise(name))?;
+        field.value.as_str().map(str::to_owned)
     }
 
     pub fn set(&mut self, name: &str, value: impl Into<Value>) {
-        self.0.insert(normalise(name), (name.to_owned(), value.into()));
+        self.0.insert(normalise(name), Field { name: name.to_owned(), value: value.into() });
     }
 
     /// Returns the remaining fields, as they were spelled.
     pub fn into_object(self) -> Map<String, Value> {
-        self.0.into_values().collect()
+        self.0.into_values().map(|field| (field.name, field.value)).collect()
     }
 
     /// Takes a duration, as text or in nanoseconds. Zero means that there is none.
@@ -58,37 +86,42 @@ impl BodyFields {
             Some(Value::String(text)) => duration::parse(name, &text)?,
             Some(nanoseconds) => duration::parse(name, &format!("{nanoseconds}ns"))?,
         };
-        Ok(Some(duration).filter(|duration| !duration.is_zero()))
+        if duration.is_zero() { Ok(None) } else { Ok(Some(duration)) }
     }
 
     /// Returns whether all fields have their zero value.
-    pub fn is_void(&self) -> bool {
-        self.0.values().all(|(_, value)| is_void(value))
+    pub fn are_all_zero(&self) -> bool {
+        self.0.values().all(|field| is_zero(&field.value))
     }
 
-    /// Rejects the remaining fields, unless they are empty: many clients send every field that
-    /// Consul has.
+    /// Rejects the remaining fields, unless they have their zero values.
     pub fn finish(self) -> Result<(), ApiError> {
-        let Some((key, (name, _))) = self.0.iter().find(|(_, (_, value))| !is_void(value)) else {
-            return Ok(());
-        };
-        let advice = match key.as_str() {
-            "args" | "scriptargs" | "script" | "shell" | "dockercontainerid" => {
-                "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run \
-                 --check-command`"
+        for (normalised_name, Field { name, value }) in &self.0 {
+            if !is_zero(value) {
+                let advice = advice_for_unsupported(normalised_name);
+                return Err(ApiError::bad(format!(
+                    "Quorate's agent does not support the field {name:?}: {advice}"
+                )));
             }
-            "grpc" | "grpcusetls" | "h2ping" | "udp" | "osservice" | "aliasnode"
-            | "aliasservice" | "tcpusetls" => "use an HTTP, TTL or plain TCP check",
-            "connect" | "proxy" | "kind" => "there is no service mesh, so register a plain service",
-            "tlsservername" => {
-                "put that name into the URL, or replace the field with TLSSkipVerify"
-            }
-            _ => {
-                "check its spelling, or leave it out. docs/guides/coming-from-consul.md lists the \
-                 fields"
-            }
-        };
-        Err(ApiError::bad(format!("Quorate's agent does not support the field {name:?}: {advice}")))
+        }
+        Ok(())
+    }
+}
+
+fn advice_for_unsupported(normalised_name: &str) -> &'static str {
+    match normalised_name {
+        "args" | "scriptargs" | "script" | "shell" | "dockercontainerid" => {
+            "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run \
+             --check-command`"
+        }
+        "grpc" | "grpcusetls" | "h2ping" | "udp" | "osservice" | "aliasnode" | "aliasservice"
+        | "tcpusetls" => "use an HTTP, TTL or plain TCP check",
+        "connect" | "proxy" | "kind" => "there is no service mesh, so register a plain service",
+        "tlsservername" => "put that name into the URL, or replace the field with TLSSkipVerify",
+        _ => {
+            "check its spelling, or leave it out. docs/guides/coming-from-consul.md lists the \
+             fields"
+        }
     }
 }
 
@@ -97,16 +130,21 @@ fn normalise(name: &str) -> String {
 }
 
 /// Returns whether a value is the zero value of its type in Go.
-fn is_void(value: &Value) -> bool {
+fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(is_set) => !is_set,
         Value::Number(number) => number.as_u64() == Some(0),
         Value::String(text) => text.is_empty() || text == "0s",
         Value::Array(items) => items.is_empty(),
-        // An empty `SidecarService` asks for a proxy with default settings.
-        Value::Object(fields) => fields
-            .iter()
-            .all(|(name, it)| is_void(it) && (it.is_null() || normalise(name) != "sidecarservice")),
+        Value::Object(fields) => fields.iter().all(|(name, value)| is_zero_field(name, value)),
     }
+}
+
+fn is_zero_field(name: &str, value: &Value) -> bool {
+    // Even an empty `SidecarService` has a meaning: it asks for a proxy with default settings.
+    if normalise(name) == "sidecarservice" {
+        return value.is_null();
+    }
+    is_zero(value)
 }

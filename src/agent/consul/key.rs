@@ -1,4 +1,18 @@
-//! The mapping between a Consul key and a name (protocol G2). This module does no I/O.
+//! The mapping between a Consul key and a name in the registry (protocol G2). This module does no
+//! I/O.
+//!
+//! A Consul key has a value and flags, and a session may hold its lock. A name has an owner and
+//! metadata, and may be bound to a lease. The key `config/port` with the value `80` is stored as:
+//!
+//! | part of the name | content |
+//! |---|---|
+//! | name | `config/port` |
+//! | metadata | `{"value":"80"}` |
+//! | owner | `consul:HASH`, or `LEASE:HASH` while the key is locked |
+//! | lease | the lease of the session that holds the lock, if any |
+//!
+//! `HASH` covers the value and the flags. A name whose owner does not match its metadata was not
+//! written through an agent, and is called *foreign*.
 
 use data_encoding::{BASE64, HEXLOWER};
 use quorate_api::{Action, Condition, Entry, Holder, LeaseId, Meta, Name, Owner, Revision, Token};
@@ -9,16 +23,20 @@ use serde_json::{Value, json};
 use super::response::ApiError;
 use super::session_id::SessionId;
 
+/// The number of bytes of the content's hash that go into the owner.
+const OWNER_HASH_LEN: usize = 16;
+
 /// A value with its flags.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Content {
     pub value: Vec<u8>,
+    /// A number that clients store with the value. It has no meaning for the agent.
     pub flags: u64,
 }
 
 /// The metadata of a key. A text value is stored unencoded, so that it is readable on the live page
 /// and in `quorate whereis`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct ContentMeta {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
@@ -34,8 +52,11 @@ struct ContentMeta {
 pub(super) struct Key {
     pub name: Name,
     pub content: Content,
+    /// The lease that holds the key's lock.
     pub lease: Option<LeaseId>,
+    /// The fencing token of the name's grant.
     pub token: Token,
+    /// The revision of the name's last change.
     pub revision: Revision,
     /// True if the name was not written through an agent. Such a key is read-only, and its value is
     /// the name's owner.
@@ -55,7 +76,7 @@ impl Content {
     ) -> Result<Action, ApiError> {
         let name = name.clone();
         let owner = self.owner(lease)?;
-        let meta = self.meta()?;
+        let meta = self.to_meta()?;
         Ok(Action::Register { name, owner, meta, lease: lease.cloned(), condition })
     }
 
@@ -65,98 +86,129 @@ impl Content {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.flags.to_be_bytes());
         hash.update(&self.value);
+        let hex = HEXLOWER.encode(&hash.finish().as_ref()[..OWNER_HASH_LEN]);
+
         let writer = lease.map_or("consul", LeaseId::as_str);
-        Ok(format!("{writer}:{}", HEXLOWER.encode(&hash.finish().as_ref()[..16])).parse()?)
+        Ok(format!("{writer}:{hex}").parse()?)
     }
 
-    pub fn meta(&self) -> Result<Meta, ApiError> {
-        let flags = (self.flags != 0).then(|| self.flags.to_string());
-        let encode = |meta: ContentMeta| {
-            json!(ContentMeta { flags: flags.clone(), ..meta }).to_string().parse().ok()
-        };
-        let text = String::from_utf8(self.value.clone()).ok();
-        // Escapes can make text six times as long.
-        text.and_then(|text| encode(ContentMeta { value: Some(text), ..ContentMeta::default() }))
-            .or_else(|| {
-                encode(ContentMeta {
-                    base64: Some(BASE64.encode(&self.value)),
-                    ..ContentMeta::default()
-                })
-            })
-            .ok_or_else(ApiError::too_large)
+    /// Encodes the content as the metadata of a name. Fails if the value is too large.
+    pub fn to_meta(&self) -> Result<Meta, ApiError> {
+        let flags = if self.flags == 0 { None } else { Some(self.flags.to_string()) };
+
+        // Text is preferred. However, JSON's escapes can make it six times as long, so a text that
+        // does not fit may still fit in Base64.
+        if let Ok(text) = String::from_utf8(self.value.clone()) {
+            let as_text = ContentMeta { value: Some(text), base64: None, flags: flags.clone() };
+            if let Some(meta) = as_text.encode() {
+                return Ok(meta);
+            }
+        }
+
+        let as_base64 =
+            ContentMeta { value: None, base64: Some(BASE64.encode(&self.value)), flags };
+        as_base64.encode().ok_or_else(ApiError::too_large)
     }
 
-    /// Reads the content of an entry that an agent has written.
+    /// Decodes the content of an entry. Returns `None` if the entry is foreign.
     fn of(entry: &Entry) -> Option<Self> {
         let meta = serde_json::from_str::<ContentMeta>(entry.meta.as_str()).ok()?;
         let value = match meta.value {
             Some(text) => text.into_bytes(),
             None => BASE64.decode(meta.base64?.as_bytes()).ok()?,
         };
-        let content =
-            Self { value, flags: meta.flags.map_or(Some(0), |flags| flags.parse().ok())? };
-        (content.owner(entry.lease.as_ref()).ok()?.as_str() == entry.holder_text())
-            .then_some(content)
+        let flags = match meta.flags {
+            Some(text) => text.parse().ok()?,
+            None => 0,
+        };
+        let content = Self { value, flags };
+
+        // Another program's metadata may have the same fields, so the owner has to match as well.
+        let owner = content.owner(entry.lease.as_ref()).ok()?;
+        if owner.as_str() == entry.holder_text() { Some(content) } else { None }
+    }
+}
+
+impl ContentMeta {
+    /// Returns the JSON, or `None` if it is too long for the metadata of a name.
+    fn encode(&self) -> Option<Meta> {
+        json!(self).to_string().parse().ok()
     }
 }
 
 impl Key {
+    /// Converts the entry of a name. Only a server knows whether the key's session has lapsed, so a
+    /// caller that needs `has_lapsed` has to set it.
     pub fn of(entry: Entry) -> Result<Self, ApiError> {
-        let own = Content::of(&entry);
+        let decoded = Content::of(&entry);
         let Holder::Owner(name, owner) = entry.holder else {
             return Err(ApiError::unexpected(&entry.holder));
         };
+
+        let is_foreign = decoded.is_none();
+        let content = match decoded {
+            Some(content) => content,
+            None => Content { value: String::from(owner).into_bytes(), flags: 0 },
+        };
         Ok(Self {
             name,
-            is_foreign: own.is_none(),
-            content: own
-                .unwrap_or_else(|| Content { value: String::from(owner).into_bytes(), flags: 0 }),
+            content,
             lease: entry.lease,
             token: entry.token,
             revision: entry.revision,
+            is_foreign,
             has_lapsed: false,
         })
     }
 
+    /// Returns the session that holds the lock. A lease that no agent has created has no session.
     pub fn session(&self) -> Option<SessionId> {
         SessionId::of_lease(self.lease.as_ref()?)
     }
 
-    /// Returns `ModifyIndex`. A lock can lapse without a write, so the lowest bit records the
-    /// lapse.
+    /// Returns Consul's `ModifyIndex`, which changes whenever the key does. A lock can lapse
+    /// without a write, so the lowest bit records the lapse.
     pub fn index(&self) -> u64 {
         revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
     }
 
+    /// Returns the key as Consul's API shows it.
     pub fn json(&self) -> Value {
         let Content { value, flags } = &self.content;
+        let encoded_value = if value.is_empty() { None } else { Some(BASE64.encode(value)) };
         let mut pair = json!({
             "Key": self.name,
-            "Value": (!value.is_empty()).then(|| BASE64.encode(value)),
+            "Value": encoded_value,
             "Flags": flags,
             "LockIndex": 0,
             "CreateIndex": self.index(),
             "ModifyIndex": self.index(),
         });
+
+        // A lapsed lock is shown as released, so that its holder stops before the lease expires.
         if !self.has_lapsed
             && let Some(lease) = &self.lease
         {
-            pair["Session"] = self
-                .session()
-                .map_or_else(|| lease.to_string(), |session| session.to_string())
-                .into();
+            let holder = match self.session() {
+                Some(session) => session.to_string(),
+                None => lease.to_string(),
+            };
+            pair["Session"] = holder.into();
         }
         pair
     }
 }
 
-/// Returns twice the revision in `cp`, or twice the clock value of an entry's revision in `ap`.
+/// Converts a revision into an index: twice the revision in `cp`, or twice the clock value of an
+/// entry's revision in `ap`. The doubling frees the lowest bit for [`Key::index`].
+///
 /// Returns `None` for the revision of a whole `ap` response, which is not a number.
 pub(super) fn revision_index(revision: &Revision) -> Option<u64> {
     let number = match Token::parse(revision.mode(), &revision.to_string()).ok()? {
         Token::Cp(revision) => revision,
         Token::Ap(token) => token.hlc,
     };
+
     // Clients do not block at index 0, which an empty cluster would have.
     Some(number.wrapping_mul(2).max(1))
 }

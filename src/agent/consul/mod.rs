@@ -1,5 +1,9 @@
 //! A subset of Consul's HTTP API. `docs/guides/coming-from-consul.md` lists the endpoints.
 //!
+//! Requests for services are served from the agent's local copy of the registry. Registrations are
+//! stored on this machine, and published in the background. Requests for keys and sessions always
+//! go to a server. In reading order:
+//!
 //! - [`server`], [`routes`]: connections and middleware, and axum's router
 //! - [`api`]: the state that all requests share
 //! - [`request`], [`response`], [`duration`]: extractors, responses and errors in Consul's format

@@ -1,4 +1,11 @@
 //! The requests that change the services and checks of this machine (protocol G6 and G7).
+//!
+//! Each handler changes the *table* of registrations through the registrar, which saves the table
+//! to a file before the request is acknowledged, and publishes the healthy services at the servers.
+//!
+//! The table decides what a [`Requester`] may change. A *verified* requester carries the rights
+//! that a server has reported for its access token. An *unverified* requester may still change what
+//! it has registered itself, so heartbeats and deregistrations keep working during an outage.
 
 use std::sync::Arc;
 
@@ -11,23 +18,26 @@ use super::fields::BodyFields;
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, empty};
 use crate::catalog::Host;
+use crate::config::Config;
 use crate::health::HealthStatus;
 use crate::machine;
 use crate::registrations::{DefinitionSource, RegistrationError, RegistrationTable, Requester};
 
+/// Handles `agent/service/register`.
 pub(super) async fn add_service(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["replace-existing-checks"])?;
     let replaces_checks = request.boolean("replace-existing-checks")?.unwrap_or(false);
-    let (service, checks) =
-        read_service(BodyFields::parse(&request.body)?, DefinitionSource::Request, &api.config)?;
+    let fields = BodyFields::parse(&request.body)?;
+    let (service, checks) = read_service(fields, DefinitionSource::Request, &api.config)?;
     let id = service.id.clone();
     let requester = api.verify(&request.token).await?;
 
+    // A service without an address gets that of the machine, which the agent detects from its route
+    // to a server. A server has just responded, so the detection may now succeed.
     if !service.has_address && requester.rights.is_some() {
-        // A server may have become reachable since the last attempt.
         Box::pin(machine::detect_address(&api.client, &api.config)).await;
     }
 
@@ -37,21 +47,25 @@ pub(super) async fn add_service(
         table.register_service(&requester, service, checks, replaces_checks)
     });
     let result = registering.await;
+
+    // A new service that could not be saved is removed again, because a program whose registration
+    // has failed exits without deregistering.
     if is_new && matches!(result, Err(RegistrationError::Unsaved(_))) {
-        // A program whose registration has failed exits without deregistering.
         let _ = api.registrar.change(|table| table.remove_unsaved_service(&requester, &id)).await;
     }
     result?;
     Ok(empty(200))
 }
 
+/// Handles `agent/check/register`.
 pub(super) async fn add_check(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let (service_id, check) =
-        read_separate_check(BodyFields::parse(&request.body)?, DefinitionSource::Request)?;
+    let fields = BodyFields::parse(&request.body)?;
+    let (service_id, check) = read_separate_check(fields, DefinitionSource::Request)?;
+
     let requester = api.verify(&request.token).await?;
     api.registrar
         .change(|table| table.register_check(&requester, service_id.as_deref(), check))
@@ -60,7 +74,7 @@ pub(super) async fn add_check(
 }
 
 /// Accepts `catalog/register` if it would change nothing, because it names only this agent's node.
-/// tooz sends such a request before it creates a session.
+/// OpenStack's library tooz sends such a request before it creates a session.
 pub(super) async fn confirm_own_node(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -68,15 +82,15 @@ pub(super) async fn confirm_own_node(
     request.allow(&[])?;
     let config = &api.config;
     let mut fields = BodyFields::parse(&request.body)?;
-    let is_own = fields.take_or_default::<String>("Node")?.eq_ignore_ascii_case(&config.node_name)
-        && fields.take::<Host>("Address")?.is_none_or(|address| address == config.own_address())
-        && fields.take::<String>("Datacenter")?.is_none_or(|it| it == config.datacenter.as_str());
+
+    let is_own_node = names_own_node(&mut fields, config)?;
     for without_effect in ["SkipNodeUpdate", "WriteRequest"] {
         fields.take::<Value>(without_effect)?;
     }
-    if is_own && fields.is_void() {
+    if is_own_node && fields.are_all_zero() {
         return Ok(request.json(&true));
     }
+
     let reason = format!(
         "Quorate's agent supports catalog/register only for its own node ({} at {}), without a \
          service or a check: use agent/service/register, or `quorate run --check URL`",
@@ -86,6 +100,23 @@ pub(super) async fn confirm_own_node(
     Err(ApiError::new(501, reason))
 }
 
+/// Takes the fields that describe a node, and returns whether they match this machine.
+fn names_own_node(fields: &mut BodyFields, config: &Config) -> Result<bool, ApiError> {
+    let node: String = fields.take_or_default("Node")?;
+    if !node.eq_ignore_ascii_case(&config.node_name) {
+        return Ok(false);
+    }
+
+    let address: Option<Host> = fields.take("Address")?;
+    if address.is_some_and(|address| address != config.own_address()) {
+        return Ok(false);
+    }
+
+    let datacenter: Option<String> = fields.take("Datacenter")?;
+    Ok(datacenter.is_none_or(|datacenter| datacenter == config.datacenter.as_str()))
+}
+
+/// Handles `agent/service/deregister/ID`.
 pub(super) async fn remove_service(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -94,6 +125,7 @@ pub(super) async fn remove_service(
     remove(&api, &request, &id, RegistrationTable::deregister_service).await
 }
 
+/// Handles `agent/check/deregister/ID`.
 pub(super) async fn remove_check(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -106,7 +138,7 @@ async fn remove(
     api: &ConsulApi,
     request: &ConsulRequest,
     id: &str,
-    remove: fn(&mut RegistrationTable, &Requester, &str) -> Result<(), RegistrationError>,
+    deregister: fn(&mut RegistrationTable, &Requester, &str) -> Result<(), RegistrationError>,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     if id.is_empty() {
@@ -114,13 +146,16 @@ async fn remove(
             "Missing ID: append the id of the service or the check to the path",
         ));
     }
-    change_existing(api, request, |table, requester| remove(table, requester, id)).await?;
+
+    change_existing(api, request, |table, requester| deregister(table, requester, id)).await?;
+
     // This may be a retry, whose first attempt has changed the table but has not been saved.
     api.registrar.wait_saved().await?;
     Ok(empty(200))
 }
 
-/// Sets the status of a TTL check. The status is in the path, or else in the body.
+/// Handles a heartbeat, which sets the status of a TTL check. The paths `pass`, `warn` and `fail`
+/// give the `status`. For `update`, it is `None`, and the status is in the body.
 pub(super) async fn heartbeat(
     api: &ConsulApi,
     request: &ConsulRequest,
@@ -138,17 +173,19 @@ pub(super) async fn heartbeat(
             (status, output)
         }
     };
-    match change_existing(api, request, |table, requester| {
+
+    let result = change_existing(api, request, |table, requester| {
         table.heartbeat(requester, id, status, &output)
     })
-    .await
-    {
-        // The status is in effect, and the next heartbeat repeats it.
+    .await;
+    match result {
+        // Even an unsaved status is in effect, and the next heartbeat repeats it.
         Ok(()) | Err(RegistrationError::Unsaved(_)) => Ok(empty(200)),
         Err(error) => Err(error.into()),
     }
 }
 
+/// Handles `agent/service/maintenance/ID`.
 pub(super) async fn service_maintenance(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -157,6 +194,7 @@ pub(super) async fn service_maintenance(
     maintenance(&api, &request, Some(&id)).await
 }
 
+/// Handles `agent/maintenance`.
 pub(super) async fn machine_maintenance(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -164,7 +202,8 @@ pub(super) async fn machine_maintenance(
     maintenance(&api, &request, None).await
 }
 
-/// Begins or ends the maintenance of a service, or else of the machine.
+/// Begins or ends the maintenance of a service, or of the machine if there is no service.
+/// Maintenance is a check that is always critical, so this adds or removes that check.
 async fn maintenance(
     api: &ConsulApi,
     request: &ConsulRequest,
@@ -173,14 +212,20 @@ async fn maintenance(
     request.allow(&["enable", "reason"])?;
     let enables =
         request.boolean("enable")?.ok_or_else(|| ApiError::bad("Missing value for enable"))?;
-    let check =
-        maintenance_check(service_id, request.get("reason").filter(|reason| !reason.is_empty()));
+    let reason = request.get("reason").filter(|reason| !reason.is_empty());
+    let check = maintenance_check(service_id, reason);
+
     let requester = api.verify(&request.token).await?;
     let changing = api.registrar.change(|table| {
-        service_id.map(|id| table.find_service(&requester, id)).transpose()?;
-        match enables {
-            true => table.register_check(&requester, service_id, check),
-            false => table.deregister_check(&requester, check.id()),
+        // An unknown service is an error, even if the request would only end its maintenance.
+        if let Some(id) = service_id {
+            table.find_service(&requester, id)?;
+        }
+
+        if enables {
+            table.register_check(&requester, service_id, check)
+        } else {
+            table.deregister_check(&requester, check.id())
         }
     });
     changing.await?;
@@ -194,12 +239,12 @@ async fn change_existing(
     request: &ConsulRequest,
     change: impl Fn(&mut RegistrationTable, &Requester) -> Result<(), RegistrationError>,
 ) -> Result<(), RegistrationError> {
-    match api.registrar.change(|table| change(table, &Requester::unverified(&request.token))).await
-    {
-        Err(RegistrationError::Unverified(_)) => {
-            let requester = api.verify(&request.token).await?;
-            api.registrar.change(|table| change(table, &requester)).await
-        }
-        result => result,
+    let unverified = Requester::unverified(&request.token);
+    let result = api.registrar.change(|table| change(table, &unverified)).await;
+    if !matches!(result, Err(RegistrationError::Unverified(_))) {
+        return result;
     }
+
+    let verified = api.verify(&request.token).await?;
+    api.registrar.change(|table| change(table, &verified)).await
 }

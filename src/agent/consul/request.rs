@@ -1,6 +1,19 @@
-//! A request with its parameters. An unknown parameter is rejected, because it may be a filter, and
-//! the client would mistake the response for a filtered one.
+//! Parses and checks a request, before its handler runs.
+//!
+//! Every handler of Consul's API takes a [`ConsulRequest`]. Extracting it has three steps:
+//!
+//! 1. Read the request within fixed limits, and reject it if it is meant for another host,
+//!    datacenter or namespace.
+//! 2. Redirect a path that is not canonical.
+//! 3. Record what the connection is busy with, so that a flood evicts only connections of its own
+//!    kind (protocol G5).
+//!
+//! The handler then names its parameters with [`ConsulRequest::allow`]. An unknown parameter is
+//! rejected, because it may be a filter, and the client would mistake the response for a filtered
+//! one.
 
+use std::borrow::Cow;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +23,9 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::Method;
 use hyper::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION};
 use hyper::http::request::Parts;
+use hyper::{Method, Uri};
 use quorate_api::host::{is_allowed, without_port};
 use quorate_api::path::{quote, unquote, unquote_parameter};
 use quorate_client::AccessToken;
@@ -25,17 +38,18 @@ use super::response::{ApiError, HttpResponse, empty, plain};
 use crate::config::Config;
 use crate::listener::{Activity, Admission};
 
-/// A longer value cannot fit into an entry's metadata.
+/// Maximum length of a body in bytes. A longer value cannot fit into an entry's metadata.
 const BODY_LEN_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Consul's default and maximum wait times for a blocking query.
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
-/// The time for which a query blocks without a slot.
+/// The time for which a query blocks if too many others are blocking already.
 const WAIT_WITHOUT_SLOT: Duration = Duration::from_secs(1);
-/// Limits memory use, because a two-byte parameter takes fifty bytes once it is parsed.
+/// Maximum number of parameters. A two-byte parameter takes fifty bytes once it is parsed.
 const PARAMETERS_MAX: usize = 128;
-/// The path and the access token are copied several times on their way to a server.
+/// Maximum lengths of the URL and the access token in bytes. Both are copied several times on their
+/// way to a server.
 const URL_LEN_MAX: usize = 4 * 1024;
 const TOKEN_LEN_MAX: usize = 1024;
 /// The parameters that every request takes. Clients add them to all requests, including those on
@@ -67,7 +81,9 @@ pub(super) struct ConsulRequest {
     pub body: Bytes,
     /// True if the `Accept` header begins with `text/plain`.
     pub prefers_text: bool,
+    /// The decoded names and values of the query string, in order. A name may occur repeatedly.
     parameters: Vec<(String, String)>,
+    /// The connection's place in the table from which the listener evicts connections.
     admission: Arc<Admission>,
 }
 
@@ -85,9 +101,11 @@ impl FromRequest<Arc<ConsulApi>> for ConsulRequest {
     async fn from_request(request: Request, api: &Arc<ConsulApi>) -> Result<Self, Response> {
         let uri = request.uri().clone();
         let request = Self::read(request, &api.config).await.map_err(ApiError::into_response)?;
+
         if let Some(response) = redirect(&request, uri.query()) {
             return Err(response.into_response());
         }
+
         request.admit(api).await.map_err(ApiError::into_response)?;
         Ok(request)
     }
@@ -98,65 +116,46 @@ impl ConsulRequest {
         let (mut head, body) = request.into_parts();
         let admission = head.extensions.remove().expect("the connection adds its admission");
         check_host(&head, config)?;
-        let url = head.uri.path_and_query().map_or("", |url| url.as_str());
-        if url.len() > URL_LEN_MAX
-            || head.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX
-        {
-            let reason = format!(
-                "the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} \
-                 parameters"
-            );
-            return Err(ApiError::bad(reason));
-        }
-        let bad_url = |reason| ApiError::bad(format!("cannot decode the URL: {reason}"));
-        let path = unquote(head.uri.path()).map_err(bad_url)?.into_owned();
-        let mut parameters = Vec::new();
-        for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty())
-        {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let decode = |text| unquote_parameter(text).map(String::from).map_err(bad_url);
-            parameters.push((decode(name)?, decode(value)?));
-        }
+        check_url_len(&head.uri)?;
+
+        let path = unquote(head.uri.path()).map_err(undecodable_url)?.into_owned();
+        let parameters = parse_parameters(head.uri.query().unwrap_or_default())?;
+        let body = read_body(body, &path).await?;
+        let accepted_types = head.headers.get(ACCEPT);
+        let prefers_text =
+            accepted_types.is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
+
+        // The access token may be a parameter, so it is looked up once the request exists.
         let method = head.method.clone();
         let token = AccessToken::default();
-        let body = read_body(body, &path).await?;
-        let prefers_text = head
-            .headers
-            .get(ACCEPT)
-            .is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
         let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
         request.token = request.find_token(&head)?;
-        let own = config.datacenter.as_str();
-        if let Some(other) =
-            request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own))
-        {
-            let reason = format!(
-                "there is no datacenter {other:?}: ask for {own:?}, or change the agent's \
-                 --datacenter"
-            );
-            return Err(ApiError::bad(reason));
-        }
-        for scope in ["X-Consul-Namespace", "X-Consul-Partition"] {
-            if head.headers.get(scope).is_some_and(|value| !value.is_empty()) {
-                return Err(ApiError::bad(format!(
-                    "Quorate's agent does not support {scope}: remove the header"
-                )));
-            }
-        }
+
+        request.check_datacenter(config.datacenter.as_str())?;
+        check_no_namespace(&head)?;
         Ok(request)
     }
 
-    /// Records what the connection is busy with, which decides its share of the agent (protocol
-    /// G5).
+    fn check_datacenter(&self, own: &str) -> Result<(), ApiError> {
+        for other in self.all("dc") {
+            if !other.is_empty() && !other.eq_ignore_ascii_case(own) {
+                return Err(ApiError::bad(format!(
+                    "there is no datacenter {other:?}: ask for {own:?}, or change the agent's \
+                     --datacenter"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records what the connection is busy with. Also rejects a request for a key or a session that
+    /// the servers would authorise only by the agent's certificate.
     async fn admit(&self, api: &ConsulApi) -> Result<(), ApiError> {
         let caller = hash(&self.token);
         if self.path.starts_with("/v1/kv") || self.path.starts_with("/v1/session/") {
-            let is_list = self.is_for_prefix();
-            self.admission.begin(if is_list {
-                Activity::Prefix(caller)
-            } else {
-                Activity::Key(caller)
-            });
+            let activity =
+                if self.is_for_prefix() { Activity::Prefix(caller) } else { Activity::Key(caller) };
+            self.admission.begin(activity);
             api.check_own_rights(&self.token).await?;
         } else if self.path.starts_with("/v1/agent/") {
             self.admission.begin(Activity::Key(caller));
@@ -169,52 +168,44 @@ impl ConsulRequest {
     /// Looks for the access token in the three places that Consul supports, in Consul's order of
     /// precedence.
     fn find_token(&self, head: &Parts) -> Result<AccessToken, ApiError> {
-        let header = |name: &str| {
-            head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
+        let consul_header = header_text(head, "X-Consul-Token");
+        let authorization = header_text(head, AUTHORIZATION.as_str());
+        let candidates = [
+            self.get("token"),
+            consul_header.as_deref(),
+            authorization.as_deref().and_then(bearer_token),
+        ];
+
+        let Some(token) = candidates.into_iter().flatten().find(|token| !token.is_empty()) else {
+            return Ok(AccessToken::default());
         };
-        let own = header("X-Consul-Token");
-        let authorization = header(AUTHORIZATION.as_str());
-        let bearer = authorization.as_deref().and_then(|value| value.split_once(' '));
-        let bearer = bearer
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-            .map(|(_, token)| token.trim());
-        match [self.get("token"), own.as_deref(), bearer]
-            .into_iter()
-            .flatten()
-            .find(|token| !token.is_empty())
-        {
-            Some(token) if token.len() > TOKEN_LEN_MAX => {
-                Err(ApiError::forbidden(&"the access token is too long"))
-            }
-            Some(token) => AccessToken::new(token).map_err(|error| ApiError::forbidden(&error)),
-            None => Ok(AccessToken::default()),
+        if token.len() > TOKEN_LEN_MAX {
+            return Err(ApiError::forbidden(&"the access token is too long"));
         }
+        AccessToken::new(token).map_err(|error| ApiError::forbidden(&error))
     }
 
     /// Rejects all parameters except these and the common ones.
     pub fn allow(&self, known: &[&str]) -> Result<(), ApiError> {
-        // Some clients always send an empty filter, or a time to wait without an index to wait for.
-        let is_void = |name: &str, value: &str| match name {
-            "filter" | "node-meta" | "ns" | "partition" | "peer" => value.is_empty(),
-            "index" => ["", "0"].contains(&value),
-            _ => name == "wait",
-        };
         for (name, value) in &self.parameters {
-            if !known.contains(&name.as_str())
-                && !COMMON_PARAMETERS.contains(&name.as_str())
-                && !is_void(name, value)
+            let name = name.as_str();
+            if known.contains(&name)
+                || COMMON_PARAMETERS.contains(&name)
+                || has_no_effect(name, value)
             {
-                let takes =
-                    known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
-                return Err(ApiError::bad(format!(
-                    "Quorate's agent does not support the parameter {name:?} here. This endpoint \
-                     accepts: {takes}"
-                )));
+                continue;
             }
+
+            let accepted = [known, &COMMON_PARAMETERS].concat().join(", ");
+            return Err(ApiError::bad(format!(
+                "Quorate's agent does not support the parameter {name:?} here. This endpoint \
+                 accepts: {accepted}"
+            )));
         }
         Ok(())
     }
 
+    /// Returns all values of a parameter.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.parameters
             .iter()
@@ -222,6 +213,7 @@ impl ConsulRequest {
             .map(|(_, value)| value.as_str())
     }
 
+    /// Returns the first value of a parameter.
     pub fn get<'a>(&'a self, name: &'a str) -> Option<&'a str> {
         self.all(name).next()
     }
@@ -232,15 +224,19 @@ impl ConsulRequest {
         self.get(name).is_some()
     }
 
+    /// Returns whether the key in the path stands for all keys with that prefix.
     pub fn is_for_prefix(&self) -> bool {
         self.has("recurse") || self.has("keys")
     }
 
     pub fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
-        let bad = |text| {
-            ApiError::bad(format!("{name} has to be a number from 0 to 2^64 - 1, not {text:?}"))
-        };
-        self.get(name).map(|text| text.parse().map_err(|_| bad(text))).transpose()
+        let Some(text) = self.get(name) else { return Ok(None) };
+        match text.parse() {
+            Ok(number) => Ok(Some(number)),
+            Err(_) => Err(ApiError::bad(format!(
+                "{name} has to be a number from 0 to 2^64 - 1, not {text:?}"
+            ))),
+        }
     }
 
     /// Reads a parameter that can be true or false. Without a value it is true.
@@ -257,38 +253,48 @@ impl ConsulRequest {
 
     /// Returns whether the client asks for a consistent read. Fails if it also allows a stale read.
     pub fn is_consistent(&self) -> Result<bool, ApiError> {
-        match ["stale", "cached"].into_iter().find(|name| self.has(name) && self.has("consistent"))
-        {
-            Some(name) => Err(ApiError::bad(format!(
-                "Cannot specify ?{name} with ?consistent, conflicting semantics."
-            ))),
-            None => Ok(self.has("consistent")),
+        if !self.has("consistent") {
+            return Ok(false);
         }
+
+        for name in ["stale", "cached"] {
+            if self.has(name) {
+                return Err(ApiError::bad(format!(
+                    "Cannot specify ?{name} with ?consistent, conflicting semantics."
+                )));
+            }
+        }
+        Ok(true)
     }
 
     /// Reads `index` and `wait`. Returns `None` for a non-blocking query.
     pub fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
         let deadline = self.wait_deadline()?;
-        let index = if self.get("index") == Some("") { None } else { self.number("index")? };
-        Ok(index.filter(|index| *index > 0).map(|index| Blocking { index, deadline }))
+        if self.get("index") == Some("") {
+            return Ok(None);
+        }
+
+        match self.number("index")? {
+            None | Some(0) => Ok(None),
+            Some(index) => Ok(Some(Blocking { index, deadline })),
+        }
     }
 
     /// Reads `wait`, and returns the time until which the query may block.
     pub fn wait_deadline(&self) -> Result<Instant, ApiError> {
-        let wait = self
-            .get("wait")
-            .filter(|wait| !wait.is_empty())
-            .map(|wait| duration::parse("wait", wait));
-        Ok(Instant::now()
-            + wait
-                .transpose()?
-                .filter(|wait| !wait.is_zero())
-                .unwrap_or(WAIT_DEFAULT)
-                .min(WAIT_MAX))
+        let requested = match self.get("wait") {
+            None | Some("") => Duration::ZERO,
+            Some(text) => duration::parse("wait", text)?,
+        };
+        let wait = if requested.is_zero() { WAIT_DEFAULT } else { requested.min(WAIT_MAX) };
+        Ok(Instant::now() + wait)
     }
 
-    /// Waits until a blocking query has to respond although nothing has changed. Consul's clients
-    /// accept an early response and ask again, whereas an error would end a `consul lock`.
+    /// Waits until a blocking query has to respond although nothing has changed.
+    ///
+    /// Only a limited number of queries get a slot in which to block. A query that gets none, or
+    /// loses its slot to another query, responds early. Consul's clients accept that and ask again,
+    /// whereas an error would end a `consul lock`.
     pub async fn block_until_deadline(&self, deadline: Instant) {
         if let Some(slot) = self.admission.take_blocking_slot() {
             let _ = timeout_at(deadline, slot.hold()).await;
@@ -313,15 +319,80 @@ impl ConsulRequest {
 
 /// Prevents other sites from reading the catalog through a browser on this machine (DNS rebinding).
 fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
-    match head.uri.host().or_else(|| head.headers.get(HOST)?.to_str().ok().map(without_port)) {
-        Some(host) if !is_allowed(host, &config.allowed_hosts) => Err(ApiError::new(
-            403,
-            format!("if {host} is a name of this agent, start it with --allow-host {host}"),
-        )),
-        Some(_) | None => Ok(()),
+    let host_header = head.headers.get(HOST).and_then(|value| value.to_str().ok());
+    let Some(host) = head.uri.host().or(host_header.map(without_port)) else {
+        return Ok(());
+    };
+
+    if !is_allowed(host, &config.allowed_hosts) {
+        let reason =
+            format!("if {host} is a name of this agent, start it with --allow-host {host}");
+        return Err(ApiError::new(403, reason));
+    }
+    Ok(())
+}
+
+fn check_url_len(uri: &Uri) -> Result<(), ApiError> {
+    let len = uri.path_and_query().map_or(0, |url| url.as_str().len());
+    let parameter_count = uri.query().unwrap_or_default().split('&').count();
+    if len > URL_LEN_MAX || parameter_count > PARAMETERS_MAX {
+        return Err(ApiError::bad(format!(
+            "the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} parameters"
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects the headers that select a namespace or an admin partition of Consul Enterprise.
+fn check_no_namespace(head: &Parts) -> Result<(), ApiError> {
+    for header in ["X-Consul-Namespace", "X-Consul-Partition"] {
+        if head.headers.get(header).is_some_and(|value| !value.is_empty()) {
+            return Err(ApiError::bad(format!(
+                "Quorate's agent does not support {header}: remove the header"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Decodes a query string. A parameter without `=` has an empty value.
+fn parse_parameters(query: &str) -> Result<Vec<(String, String)>, ApiError> {
+    let mut parameters = Vec::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let name = unquote_parameter(name).map_err(undecodable_url)?;
+        let value = unquote_parameter(value).map_err(undecodable_url)?;
+        parameters.push((String::from(name), String::from(value)));
+    }
+    Ok(parameters)
+}
+
+fn undecodable_url(reason: impl Display) -> ApiError {
+    ApiError::bad(format!("cannot decode the URL: {reason}"))
+}
+
+/// Returns whether an endpoint that does not support a parameter can safely ignore it. Some clients
+/// always send an empty filter, or a time to wait without an index to wait for.
+fn has_no_effect(name: &str, value: &str) -> bool {
+    match name {
+        "filter" | "node-meta" | "ns" | "partition" | "peer" => value.is_empty(),
+        "index" => value.is_empty() || value == "0",
+        "wait" => true,
+        _ => false,
     }
 }
 
+fn header_text<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
+    head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
+}
+
+/// Returns the access token in a header value of the form `Bearer TOKEN`.
+fn bearer_token(authorization: &str) -> Option<&str> {
+    let (scheme, token) = authorization.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim()) } else { None }
+}
+
+/// Reads a whole body, within the limits on its length and its time.
 async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
     let reading = async {
         // The chunks are copied, because each one would keep a whole read buffer alive.
@@ -331,45 +402,66 @@ async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
                 frame.map_err(|error| ApiError::bad(format!("cannot read the body: {error}")))?;
             let chunk = frame.into_data().unwrap_or_default();
             if whole.len() + chunk.len() > BODY_LEN_MAX {
-                let error = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's \
-                    output are kept anyway";
-                return Err(if path.starts_with("/v1/kv") {
-                    ApiError::too_large()
-                } else {
-                    ApiError::new(413, error)
-                });
+                return Err(body_too_large(path));
             }
             whole.extend_from_slice(&chunk);
         }
         Ok(Bytes::from(whole.into_boxed_slice()))
     };
-    timeout(BODY_TIMEOUT, reading)
-        .await
-        .map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))?
+
+    match timeout(BODY_TIMEOUT, reading).await {
+        Ok(result) => result,
+        Err(_) => Err(ApiError::new(408, "the body did not arrive within 10 s")),
+    }
+}
+
+fn body_too_large(path: &str) -> ApiError {
+    if path.starts_with("/v1/kv") {
+        return ApiError::too_large();
+    }
+    let reason = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's output are \
+        kept anyway";
+    ApiError::new(413, reason)
 }
 
 /// Redirects a path that has empty, `.` or `..` segments to its canonical form, as Consul does.
+/// Returns `None` if the path is canonical.
 fn redirect(request: &ConsulRequest, query: Option<&str>) -> Option<HttpResponse> {
-    let mut segments = Vec::new();
-    for segment in request.path.split('/') {
-        match segment {
-            "" | "." => {}
-            ".." => _ = segments.pop(),
-            _ => segments.push(segment),
-        }
-    }
-    if request.path.ends_with('/') || segments.is_empty() {
-        segments.push("");
-    }
-    if request.path.split('/').skip(1).eq(segments.iter().copied()) {
+    let canonical = canonical_segments(&request.path);
+    let actual = request.path.split('/').skip(1);
+    if actual.eq(canonical.iter().copied()) {
         return None;
     }
 
-    let mut location =
-        segments.iter().map(|segment| format!("/{}", quote(segment))).collect::<String>();
-    location.extend(query.into_iter().flat_map(|query| ["?", query]));
+    let mut location: String =
+        canonical.iter().map(|segment| format!("/{}", quote(segment))).collect();
+    if let Some(query) = query {
+        location.push('?');
+        location.push_str(query);
+    }
+
     // After a 301, clients repeat a PUT as a GET or without its body, and report success.
     let mut response = empty(if request.method == Method::PUT { 307 } else { 301 });
     response.headers_mut().insert(LOCATION, location.try_into().ok()?);
     Some(response)
+}
+
+/// Resolves a path into its segments. A final slash is kept as an empty segment, so `/a//b/../c/`
+/// becomes `["a", "c", ""]`.
+fn canonical_segments(path: &str) -> Vec<&str> {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => {
+                segments.pop();
+            }
+            _ => segments.push(segment),
+        }
+    }
+
+    if path.ends_with('/') || segments.is_empty() {
+        segments.push("");
+    }
+    segments
 }

@@ -1,5 +1,8 @@
-//! Responses and errors. As in Consul, an error is one line of plain text. Every transient error is
-//! a 500, because that is the only status that Patroni and `consul lock` retry.
+//! Responses and errors in Consul's format.
+//!
+//! As in Consul, an error is one line of plain text. Consul's clients decide by the status what to
+//! do next, so this file maps each of the agent's errors to a status. Every transient error is a
+//! 500, because that is the only status that Patroni and `consul lock` retry.
 
 use std::fmt::{Debug, Display};
 
@@ -16,8 +19,8 @@ use crate::registrations::RegistrationError;
 
 pub(super) type HttpResponse = Response<ResponseBody>;
 
-/// Errors are truncated, because they quote the request, and escaping could make them exceed the
-/// limit of a short response.
+/// Maximum length of an error in bytes. Errors quote the request, so without truncation they could
+/// exceed the memory that each connection has for a short response.
 const LINE_LEN_MAX: usize = 4 * 1024;
 
 /// An error response.
@@ -34,6 +37,7 @@ impl ApiError {
         Self { status, line: line[..line.floor_char_boundary(LINE_LEN_MAX)].to_owned() }
     }
 
+    /// Returns the error for a malformed or unsupported request.
     pub fn bad(line: impl Into<String>) -> Self {
         Self::new(400, line)
     }
@@ -59,6 +63,7 @@ impl ApiError {
         Self::new(501, reason)
     }
 
+    /// Returns the error for a key whose value does not fit into the metadata of a name.
     pub fn too_large() -> Self {
         Self::new(
             413,
@@ -77,16 +82,17 @@ impl ApiError {
         self.status == 500
     }
 
-    /// Returns whether a program has asked for something that the agent lacks or forbids.
+    /// Returns whether a program has asked for something that the agent lacks or forbids. Such
+    /// errors are logged, because they usually need an operator.
     pub fn is_rejection(&self) -> bool {
         matches!(self.status, 400 | 403 | 405 | 409 | 413 | 501)
     }
 }
 
-/// The response keeps the error as an extension, for the log.
 impl IntoResponse for ApiError {
     fn into_response(self) -> axum::response::Response {
         let response = plain(self.status, "text/plain; charset=utf-8", self.line.clone());
+        // The middleware that logs errors finds them in this extension.
         (Extension(self), response).into_response()
     }
 }
@@ -97,6 +103,7 @@ impl From<Error> for ApiError {
         if matches!(error, Error::Unknown(_)) {
             return Self::new(500, error.to_string());
         }
+
         match error.cause() {
             Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
                 Self::forbidden(&detail.trim_end_matches('.'))
@@ -159,6 +166,7 @@ fn with_status(status: u16, body: ResponseBody) -> HttpResponse {
     response
 }
 
+/// Returns a response with a short body, which needs no room in the memory budget.
 pub(super) fn plain(
     status: u16,
     content_type: &'static str,
@@ -167,15 +175,18 @@ pub(super) fn plain(
     typed(status, content_type, ResponseBody::short(body.into()))
 }
 
+/// Returns a response with a body and its content type.
 pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody) -> HttpResponse {
     let mut response = with_status(status, body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    // A raw value may be HTML that somebody else has written.
+
+    // A browser must not guess the type, because a key's value may be another client's HTML.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// Adds the query headers. Consul's Go client fails if any of them is missing.
+/// Adds the headers of a query: the index at which the client can block next, and whether the data
+/// is current. Consul's Go client fails if any of the three headers is missing.
 pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
     let headers = response.headers_mut();
     headers.insert("x-consul-index", index.into());

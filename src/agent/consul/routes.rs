@@ -1,4 +1,7 @@
-//! The list of endpoints.
+//! The endpoints of the Consul port, and the handler of each.
+//!
+//! Consul has many more endpoints. A request for one of those gets status 501, with advice on what
+//! to use instead.
 
 use std::sync::Arc;
 
@@ -20,9 +23,17 @@ type Endpoint = MethodRouter<Arc<ConsulApi>>;
 
 /// Returns the router of the Consul port.
 pub(super) fn router() -> Router<Arc<ConsulApi>> {
-    let keys = get(reads::get).put(writes::put).delete(writes::delete);
-    let keys = only("GET, PUT or DELETE", keys);
-    let router = Router::new()
+    let mut router = exact_routes();
+    for (prefix, endpoint) in prefix_routes() {
+        // A wildcard does not match the empty string, so the bare prefix needs a route as well.
+        router = router.route(prefix, endpoint.clone());
+        router = router.route(&format!("{prefix}{{*rest}}"), endpoint);
+    }
+    router.fallback(not_implemented).method_not_allowed_fallback(not_implemented)
+}
+
+fn exact_routes() -> Router<Arc<ConsulApi>> {
+    Router::new()
         .route("/livez", any(about::alive))
         .route("/readyz", any(about::ready))
         .route("/metrics", any(about::metrics))
@@ -32,24 +43,27 @@ pub(super) fn router() -> Router<Arc<ConsulApi>> {
         .route("/v1/catalog/services", list(|_| Listing::Services))
         .route("/v1/catalog/nodes", list(|_| Listing::Nodes))
         .route("/v1/catalog/register", only("PUT", put(register::confirm_own_node)))
-        .route("/v1/kv", keys.clone())
+        .route("/v1/kv", keys())
         .route("/v1/session/create", put(sessions::create))
         .route("/v1/agent/self", get(about::describe))
         .route("/v1/agent/services", get(local::services))
         .route("/v1/agent/checks", get(local::checks))
         .route("/v1/agent/service/register", only("PUT", put(register::add_service)))
         .route("/v1/agent/check/register", only("PUT", put(register::add_check)))
-        .route("/v1/agent/maintenance", only("PUT", put(register::machine_maintenance)));
+        .route("/v1/agent/maintenance", only("PUT", put(register::machine_maintenance)))
+}
 
-    // These paths end with a key, a name or an id, which may be empty or contain slashes.
-    let prefixes = [
+/// Returns the paths that continue with a key, a name or an id. That rest of the path may be empty
+/// or contain slashes.
+fn prefix_routes() -> Vec<(&'static str, Endpoint)> {
+    vec![
         ("/v1/catalog/node/", list(|node| Listing::Node(node))),
         ("/v1/catalog/service/", list(|service| Listing::Instances(service))),
         ("/v1/health/node/", get(local::node_checks)),
         ("/v1/health/service/", list(|service| Listing::Health(service))),
         ("/v1/health/checks/", list(|service| Listing::Checks(service))),
         ("/v1/health/state/", list(|state| Listing::ChecksInState(state))),
-        ("/v1/kv/", keys),
+        ("/v1/kv/", keys()),
         ("/v1/session/renew/", put(sessions::renew)),
         ("/v1/session/destroy/", put(sessions::destroy)),
         ("/v1/session/info/", get(sessions::info)),
@@ -63,26 +77,28 @@ pub(super) fn router() -> Router<Arc<ConsulApi>> {
         ("/v1/agent/check/update/", heartbeat(None)),
         ("/v1/agent/health/service/id/", health(|id| HealthSelector::Id(id))),
         ("/v1/agent/health/service/name/", health(|name| HealthSelector::Name(name))),
-    ];
-    let router = prefixes.into_iter().fold(router, |router, (prefix, endpoint)| {
-        // A wildcard does not match the empty string.
-        router.route(prefix, endpoint.clone()).route(&format!("{prefix}{{*rest}}"), endpoint)
-    });
-    router.fallback(not_implemented).method_not_allowed_fallback(not_implemented)
+    ]
 }
 
+fn keys() -> Endpoint {
+    only("GET, PUT or DELETE", get(reads::get).put(writes::put).delete(writes::delete))
+}
+
+/// Returns an endpoint that queries the catalog. `listing` interprets the rest of the path.
 fn list(listing: fn(&str) -> Listing<'_>) -> Endpoint {
     get(async move |State(api): State<Arc<ConsulApi>>, PathRest(name), request: ConsulRequest| {
         services::list(&api, &request, listing(&name)).await
     })
 }
 
+/// Returns an endpoint for the health of local services. `selector` interprets the path's rest.
 fn health(selector: fn(&str) -> HealthSelector<'_>) -> Endpoint {
     get(async move |State(api): State<Arc<ConsulApi>>, PathRest(name), request: ConsulRequest| {
         local::health(&api, &request, selector(&name)).await
     })
 }
 
+/// Returns an endpoint that sets a TTL check to this status, or else to the status in the body.
 fn heartbeat(status: Option<HealthStatus>) -> Endpoint {
     let handler =
         async move |State(api): State<Arc<ConsulApi>>, PathRest(id), request: ConsulRequest| {
@@ -104,7 +120,8 @@ async fn not_implemented(
     request: ConsulRequest,
 ) -> ApiError {
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
-    let advice = advice(&path.split('/').collect::<Vec<_>>(), api.client.mode());
+    let segments: Vec<_> = path.split('/').collect();
+    let advice = advice(&segments, api.client.mode());
     ApiError::new(
         501,
         format!("Quorate's agent does not support {} {:?}: {advice}", request.method, uri.path()),

@@ -1,4 +1,10 @@
-//! HTTP connections at the Consul port.
+//! Serves HTTP connections at the Consul port.
+//!
+//! The agent drives hyper itself instead of calling `axum::serve`, because every connection counts
+//! against the memory budget (protocol G5). A connection has an [`Admission`], which records its
+//! current [`Activity`] and lets the listener evict it. This file also closes the connections that
+//! hold memory without making progress: those that never send a request, and those that do not read
+//! a long response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +36,7 @@ use crate::listener::{Activity, Admission, accept};
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time in which a new connection has to deliver a whole request.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum length of a request's first line and headers, in bytes.
 const HEAD_LEN_MAX: usize = 16 * 1024;
 
 /// Serves the API forever. A request is cancelled when its client disconnects.
@@ -39,12 +46,14 @@ pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
         .layer(from_fn_with_state(api.clone(), log_and_count))
         .layer(from_fn_with_state(api.clone(), track_sending))
         .with_state(api.clone());
+
     accept(listener, api.budget.http_connections, |stream, admission| {
         serve_connection(stream, admission, router.clone())
     })
     .await;
 }
 
+/// Serves a connection until it ends, or has taken too long to deliver its first request.
 async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, router: Router) {
     let never_opened = async {
         sleep(OPENING_TIMEOUT).await;
@@ -60,13 +69,15 @@ async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, router: 
 }
 
 async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, router: &Router) {
-    // A connection gets no buffers before it has sent something.
+    // hyper allocates its buffers immediately, so wait until the client has sent something.
     let _ = stream.readable().await;
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_LEN_MAX)
         .title_case_headers(true);
+
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(admission.clone());
         // A router is always ready, so it needs no `poll_ready`.
@@ -110,40 +121,51 @@ async fn track_sending(
 ) -> Response {
     let response = next.run(request).await;
     let len = response.body().size_hint().lower() as usize;
-    let (_sent, sent) = oneshot::channel();
-    let sending = Sending { admission: admission.clone(), _sent };
+
+    let (sent_signal, sent) = oneshot::channel();
+    let guard = SendingGuard { admission: admission.clone(), _sent_signal: sent_signal };
     if len > SHORT_LEN_MAX {
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                _ = sent => {}
-                () = api.limits.overdue(len) => {
-                    tracing::warn!(
-                        len,
-                        "a client was disconnected because it did not read its response in time"
-                    );
-                    admission.close();
-                }
-            }
-        });
+        tokio::spawn(close_if_unread(api, admission, len, sent));
     }
 
-    // The closure ties the guard to the body. Unlike `map_frame`, this adapter keeps the length.
+    // The body has to own the guard, so that both are dropped together. The closure of `map_err`
+    // serves only as that owner. Unlike `map_frame`, this adapter keeps the body's length.
     response.map(|body| {
         Body::new(body.map_err(move |error| {
-            let _guard = &sending;
+            let _owned = &guard;
             error
         }))
     })
 }
 
-/// A guard that is dropped when hyper has taken the whole body, or the connection has ended.
-struct Sending {
+/// Closes a connection unless its response of `len` bytes is sent in time.
+async fn close_if_unread(
+    api: Arc<ConsulApi>,
     admission: Arc<Admission>,
-    _sent: oneshot::Sender<()>,
+    len: usize,
+    sent: oneshot::Receiver<()>,
+) {
+    tokio::select! {
+        biased;
+        _ = sent => {}
+        () = api.limits.wait_until_overdue(len) => {
+            tracing::warn!(
+                len,
+                "a client was disconnected because it did not read its response in time"
+            );
+            admission.close();
+        }
+    }
 }
 
-impl Drop for Sending {
+/// A guard that is dropped when hyper has taken the whole body, or the connection has ended.
+/// Dropping it marks the connection as idle, and ends [`close_if_unread`].
+struct SendingGuard {
+    admission: Arc<Admission>,
+    _sent_signal: oneshot::Sender<()>,
+}
+
+impl Drop for SendingGuard {
     fn drop(&mut self) {
         self.admission.begin(Activity::Idle);
     }

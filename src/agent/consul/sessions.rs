@@ -1,5 +1,17 @@
-//! Sessions, implemented as leases (protocol G4). The agent stores no session state, and never
-//! renews a session on its own.
+//! Consul's sessions, implemented as leases (protocol G4).
+//!
+//! A client creates a session, renews it regularly, and locks keys with it. The agent stores no
+//! session state, and never renews a session on its own.
+//!
+//! After a session has expired, Consul blocks its locks for a *lock delay*, so that the old holder
+//! can stop. The lease therefore outlives its session. A session has *lapsed* when its lease has
+//! only the lock delay left. For a TTL of 10 s and a lock delay of 15 s, without renewals:
+//!
+//! ```text
+//!  0 s to 20 s   alive    the session can be renewed (Consul allows twice the TTL)
+//! 20 s to 35 s   lapsed   its keys are shown as unlocked, but nobody can take them yet
+//! after 35 s     gone     the lease has expired, and its keys are deleted
+//! ```
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -15,13 +27,16 @@ use super::duration;
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, with_index};
 use super::session_id::{SessionId, SessionSettings};
-use super::shapes::NEUTRAL_INDEX;
+use super::shapes::{NEUTRAL_INDEX, NODE_CHECK_ID};
 use crate::index::next_index;
 
 const TTL_MIN: Duration = Duration::from_secs(1);
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
-/// A blocking read polls once a second, and would miss a shorter lock delay.
+/// The shortest lock delay during which a session counts as lapsed. A blocking read polls once a
+/// second, and would miss a shorter one.
 const NOTICED_DELAY_MIN: Duration = Duration::from_secs(1);
+/// Consul reads a numeric lock delay below this as seconds, and any other as nanoseconds.
+const LOCK_DELAY_SECONDS_LIMIT: u64 = 1_000;
 
 /// A session, as a server sees its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +48,7 @@ enum SessionState {
     Foreign,
 }
 
+/// Handles `session/create`.
 pub(super) async fn create(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -40,6 +56,8 @@ pub(super) async fn create(
     request.allow(&[])?;
     let settings = read_settings(&request.body)?;
     let id = SessionId::random(settings);
+
+    // The agent chooses the lease's id, so the command is idempotent: a retry finds the lease held.
     let ttl_ms = id.settings().lease_ttl().as_millis() as u64;
     let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
     match api.registry(&request.token).execute(&action).await? {
@@ -50,6 +68,7 @@ pub(super) async fn create(
     }
 }
 
+/// Handles `session/renew/ID`.
 pub(super) async fn renew(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -59,10 +78,12 @@ pub(super) async fn renew(
     let not_found = || ApiError::new(404, format!("Session id '{}' not found", id.escape_debug()));
     let session = SessionId::parse(&id).ok_or_else(not_found)?;
     let registry = api.registry(&request.token);
+
     // Do not revive a lapsed session, because readers may already have seen its locks as released.
     if has_lapsed(&registry, &session).await? {
         return Err(not_found());
     }
+
     let lease = session.lease();
     let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]);
     match registry.call(keep_alive).await? {
@@ -73,6 +94,7 @@ pub(super) async fn renew(
     }
 }
 
+/// Handles `session/destroy/ID`, which also succeeds if the session has already ended.
 pub(super) async fn destroy(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -90,6 +112,7 @@ pub(super) async fn destroy(
     }
 }
 
+/// Handles `session/info/ID`, which returns a list that is empty if the session has ended.
 pub(super) async fn info(
     State(api): State<Arc<ConsulApi>>,
     PathRest(id): PathRest,
@@ -97,9 +120,14 @@ pub(super) async fn info(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let session = parse_id(&id)?;
-    let found =
-        is_alive(&api.registry(&request.token), &session).await?.then(|| describe(&api, &session));
-    Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
+
+    let mut sessions = Vec::new();
+    if is_alive(&api.registry(&request.token), &session).await? {
+        sessions.push(describe(&api, &session));
+    }
+
+    let is_current = true;
+    Ok(with_index(request.json(&sessions), next_index(0), is_current))
 }
 
 /// Returns whether a session of the client's own credential can still take a lock.
@@ -107,7 +135,7 @@ pub(super) async fn is_alive(
     registry: &Registry<'_>,
     session: &SessionId,
 ) -> Result<bool, ApiError> {
-    match state(registry, session).await? {
+    match fetch_state(registry, session).await? {
         SessionState::Alive => Ok(true),
         SessionState::Ended => Ok(false),
         SessionState::Foreign => Err(foreign_session()),
@@ -120,23 +148,36 @@ pub(super) async fn has_lapsed(
     registry: &Registry<'_>,
     session: &SessionId,
 ) -> Result<bool, ApiError> {
-    Ok(lapse_time(registry, session).is_some()
-        && state(registry, session).await? == SessionState::Ended)
+    if lapse_threshold(registry, session).is_none() {
+        return Ok(false);
+    }
+    Ok(fetch_state(registry, session).await? == SessionState::Ended)
 }
 
-/// Returns how much time a lease has left when its session expires. In `ap`, a server's timer for a
-/// lease may be outdated, so a session lasts as long as its lease.
-fn lapse_time(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
-    Some(session.settings().effective_lock_delay())
-        .filter(|delay| *delay >= NOTICED_DELAY_MIN && registry.client.mode() == Mode::Cp)
+/// Returns the remaining time of a lease below which its session has lapsed, or `None` if the
+/// session lasts as long as its lease.
+fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
+    // In `ap`, a server's timer for a lease may be outdated, so its remaining time proves nothing.
+    if registry.client.mode() != Mode::Cp {
+        return None;
+    }
+
+    let lock_delay = session.settings().effective_lock_delay();
+    if lock_delay >= NOTICED_DELAY_MIN { Some(lock_delay) } else { None }
 }
 
-async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionState, ApiError> {
+/// Asks a server about the lease of a session.
+async fn fetch_state(
+    registry: &Registry<'_>,
+    session: &SessionId,
+) -> Result<SessionState, ApiError> {
+    // The response also lists the lease's entries, which are not needed here.
     let query = Query::Lease { lease: session.lease(), page: Page { limit: 1, ..Page::default() } };
     match registry.query(&query).await?.value {
         QueryResult::Lease(status) => {
             let left = Duration::from_millis(status.expires_in_ms);
-            let has_lapsed = lapse_time(registry, session).is_some_and(|delay| left < delay);
+            let has_lapsed =
+                lapse_threshold(registry, session).is_some_and(|threshold| left < threshold);
             Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
         }
         QueryResult::Rejected(
@@ -194,43 +235,13 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
         body => serde_json::from_slice(body)
             .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))?,
     };
+
     let mut settings =
         SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };
     for (field, value) in &fields {
-        match (field.to_ascii_lowercase().as_str(), value) {
-            (_, Value::Null) | ("name" | "node", Value::String(_)) => {}
-            ("ttl" | "behavior", Value::String(text)) if text.is_empty() => {}
-            ("ttl", Value::String(text)) => settings.ttl = duration::parse("TTL", text)?,
-            ("lockdelay", Value::String(text)) => {
-                settings.lock_delay = duration::parse("LockDelay", text)?
-            }
-            ("lockdelay", Value::Number(number)) if number.is_u64() => {
-                // Consul interprets a small number as seconds, and any other number as nanoseconds.
-                let number = number.as_u64().unwrap_or_default();
-                settings.lock_delay =
-                    if number < 1_000 { Duration::from_secs } else { Duration::from_nanos }(number);
-            }
-            ("behavior", Value::String(text)) if text == "release" || text == "delete" => {
-                settings.deletes = text == "delete";
-            }
-            // `serfHealth` is Consul's default check for the machine's liveness, which the TTL
-            // covers.
-            ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
-                if let Some(check) = checks.iter().find(|check| *check != "serfHealth") {
-                    return Err(ApiError::bad(format!(
-                        "a session cannot depend on the check {check}: leave it out, and renew by \
-                         TTL"
-                    )));
-                }
-            }
-            _ => {
-                let known = "Name, Node, TTL, LockDelay and Behavior (release or delete)";
-                return Err(ApiError::bad(format!(
-                    "cannot use {field:?}: {value}. A session takes {known}"
-                )));
-            }
-        }
+        read_setting(&mut settings, field, value)?;
     }
+
     // Consul caps the lock delay too.
     settings.lock_delay = settings.lock_delay.min(SessionSettings::LOCK_DELAY_MAX);
     if !(TTL_MIN..=SessionSettings::TTL_MAX).contains(&settings.ttl) {
@@ -240,4 +251,60 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
         ));
     }
     Ok(settings)
+}
+
+/// Applies one field of the body to the settings.
+fn read_setting(
+    settings: &mut SessionSettings,
+    field: &str,
+    value: &Value,
+) -> Result<(), ApiError> {
+    match (field.to_ascii_lowercase().as_str(), value) {
+        // Clients send unset fields as null or as an empty string.
+        (_, Value::Null) => {}
+        ("ttl" | "behavior", Value::String(text)) if text.is_empty() => {}
+
+        // These are accepted, but a session id has no room to store them.
+        ("name" | "node", Value::String(_)) => {}
+
+        ("ttl", Value::String(text)) => settings.ttl = duration::parse("TTL", text)?,
+        ("lockdelay", Value::String(text)) => {
+            settings.lock_delay = duration::parse("LockDelay", text)?
+        }
+        ("lockdelay", Value::Number(number)) if number.is_u64() => {
+            settings.lock_delay = numeric_lock_delay(number.as_u64().unwrap_or_default());
+        }
+        ("behavior", Value::String(text)) if text == "release" => settings.deletes = false,
+        ("behavior", Value::String(text)) if text == "delete" => settings.deletes = true,
+        ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
+            reject_health_checks(checks)?
+        }
+
+        _ => {
+            let known = "Name, Node, TTL, LockDelay and Behavior (release or delete)";
+            return Err(ApiError::bad(format!(
+                "cannot use {field:?}: {value}. A session takes {known}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn numeric_lock_delay(number: u64) -> Duration {
+    if number < LOCK_DELAY_SECONDS_LIMIT {
+        Duration::from_secs(number)
+    } else {
+        Duration::from_nanos(number)
+    }
+}
+
+/// Rejects the checks that a session is meant to depend on. The only exception is Consul's default
+/// check for the machine's liveness, because the TTL covers that.
+fn reject_health_checks(checks: &[Value]) -> Result<(), ApiError> {
+    match checks.iter().find(|check| *check != NODE_CHECK_ID) {
+        Some(check) => Err(ApiError::bad(format!(
+            "a session cannot depend on the check {check}: leave it out, and renew by TTL"
+        ))),
+        None => Ok(()),
+    }
 }

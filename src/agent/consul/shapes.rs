@@ -1,5 +1,8 @@
-//! Nodes, services and checks as JSON. Every field that Consul sends is present, with a neutral
-//! value where Quorate has none, because strict clients fail on a missing one.
+//! Renders nodes, services and checks in the shapes of Consul's JSON.
+//!
+//! A *node* is a machine, and an *instance* is one registration of a service on a node. Every field
+//! that Consul sends is present, with a neutral value where Quorate has none, because strict
+//! clients fail on a missing field.
 
 use std::net::IpAddr;
 
@@ -10,24 +13,27 @@ use crate::health::HealthStatus;
 
 /// The index of things whose changes the agent does not track.
 pub(super) const NEUTRAL_INDEX: u64 = 1;
-const NODE_CHECK_ID: &str = "serfHealth";
+/// The id of the check by which Consul reports that a node's agent is alive.
+pub(super) const NODE_CHECK_ID: &str = "serfHealth";
 
 /// The facts that all entries of one response share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shapes<'a> {
     pub datacenter: &'a str,
+    /// The index of the response, which is also the `ModifyIndex` of its services and checks.
     pub index: u64,
 }
 
 impl Shapes<'_> {
     pub fn node(self, name: &str, address: &Host) -> Value {
         let tags = ["lan", "wan"].iter().chain(family_tags(address));
+        let tagged_addresses: Value = tags.map(|tag| (*tag, address.to_string())).collect();
         json!({
             "ID": name,
             "Node": name,
             "Address": address,
             "Datacenter": self.datacenter,
-            "TaggedAddresses": tags.map(|tag| (*tag, address.to_string())).collect::<Value>(),
+            "TaggedAddresses": tagged_addresses,
             "Meta": {},
             "CreateIndex": NEUTRAL_INDEX,
             "ModifyIndex": NEUTRAL_INDEX,
@@ -44,13 +50,16 @@ impl Shapes<'_> {
         service
     }
 
-    /// Returns the fields of a node and of its service in one flat object.
+    /// Returns an entry of `catalog/service`, which has the fields of a node and of its service in
+    /// one flat object. Most fields of the service get a prefix: `Port` becomes `ServicePort`.
     pub fn catalog_entry(self, instance: &Instance) -> Value {
         let mut entry = Map::new();
-        for (field, value) in fields(self.node(&instance.node_name(), instance.node_address())) {
+        let node = self.node(&instance.node_name(), instance.node_address());
+        for (field, value) in into_fields(node) {
             entry.insert(if field == "Meta" { "NodeMeta".to_owned() } else { field }, value);
         }
-        for (field, value) in fields(self.service(instance)) {
+
+        for (field, value) in into_fields(self.service(instance)) {
             let field = match field.as_str() {
                 "Service" => "ServiceName".to_owned(),
                 "CreateIndex" | "ModifyIndex" => field,
@@ -62,18 +71,21 @@ impl Shapes<'_> {
         entry.into()
     }
 
+    /// Returns an entry of `health/service`, which has a node, its service and the checks of both.
     pub fn health_entry(self, instance: &Instance) -> Value {
         let node = instance.node_name();
+        let checks: Value = checks_of(instance)
+            .iter()
+            .map(|check| self.check(&node, check, Some(instance)))
+            .collect();
         json!({
             "Node": self.node(&node, instance.node_address()),
             "Service": self.service(instance),
-            "Checks": checks_of(instance)
-                .iter()
-                .map(|it| self.check(&node, it, Some(instance)))
-                .collect::<Value>(),
+            "Checks": checks,
         })
     }
 
+    /// Returns a check. A check of the whole node names no service, even if `instance` is given.
     pub fn check(self, node: &str, check: &CheckSummary, instance: Option<&Instance>) -> Value {
         let instance = if check.is_of_node { None } else { instance };
         json!({
@@ -97,14 +109,11 @@ impl Shapes<'_> {
 /// Returns a service as its own agent shows it.
 pub(super) fn agent_service(instance: &Instance) -> Value {
     let details = instance.details.as_deref();
-    let address = details.is_none_or(|details| details.has_address).then_some(&instance.host);
-    let mut tagged = Map::new();
-    for tag in address.map(family_tags).unwrap_or_default() {
-        tagged.insert((*tag).to_owned(), json!({ "Address": address, "Port": instance.port }));
-    }
-    for (tag, given) in details.iter().flat_map(|details| &details.tagged_addresses) {
-        tagged.insert(tag.clone(), json!({ "Address": given.address, "Port": given.port }));
-    }
+
+    // As in Consul, a service that was registered without an address is shown without one. Clients
+    // then use the address of its node.
+    let has_address = details.is_none_or(|details| details.has_address);
+    let address = if has_address { Some(&instance.host) } else { None };
 
     let mut shown = json!({
         "ID": instance.id(),
@@ -116,10 +125,30 @@ pub(super) fn agent_service(instance: &Instance) -> Value {
         "Weights": { "Passing": instance.weights().passing, "Warning": instance.weights().warning },
         "EnableTagOverride": details.is_some_and(|details| details.enable_tag_override),
     });
+
+    let tagged = tagged_addresses(instance, address);
     if !tagged.is_empty() {
         shown["TaggedAddresses"] = tagged.into();
     }
     shown
+}
+
+/// Returns the addresses of an instance by their tags. The tags that the service was registered
+/// with replace the default ones.
+fn tagged_addresses(instance: &Instance, address: Option<&Host>) -> Map<String, Value> {
+    let mut tagged = Map::new();
+    if let Some(address) = address {
+        for &tag in family_tags(address) {
+            tagged.insert(tag.to_owned(), json!({ "Address": address, "Port": instance.port }));
+        }
+    }
+
+    if let Some(details) = &instance.details {
+        for (tag, given) in &details.tagged_addresses {
+            tagged.insert(tag.clone(), json!({ "Address": given.address, "Port": given.port }));
+        }
+    }
+    tagged
 }
 
 /// Returns the checks of an instance and of its node. A member that no agent has registered has one
@@ -136,7 +165,8 @@ pub(super) fn checks_of(instance: &Instance) -> Vec<CheckSummary> {
     }
 }
 
-/// Returns the check that stands for the lease of a node's agent.
+/// Returns the check that stands for the lease of a node's agent. It always passes, because the
+/// node's instances leave the catalog when that lease expires.
 pub(super) fn node_check() -> CheckSummary {
     CheckSummary {
         id: NODE_CHECK_ID.to_owned(),
@@ -157,7 +187,7 @@ fn family_tags(host: &Host) -> &'static [&'static str] {
     }
 }
 
-fn fields(object: Value) -> Map<String, Value> {
+fn into_fields(object: Value) -> Map<String, Value> {
     let Value::Object(fields) = object else { unreachable!("nodes and services are objects") };
     fields
 }

@@ -1,14 +1,25 @@
-//! `PUT kv` and `DELETE kv` (protocol G2).
+//! `PUT kv` and `DELETE kv`: sets, locks, unlocks and deletes keys (protocol G2).
 //!
-//! A write reads its key, decides, and sends one command that is conditional on the key being
-//! unchanged. If the command is rejected, the write starts over. If the outcome is unknown, the
-//! request fails, because a retry could see the first attempt's effect and wrongly return `false`.
+//! The servers know nothing about Consul's rules, so the agent applies them with optimistic
+//! concurrency control:
+//!
+//! 1. Read the key.
+//! 2. Decide what the write does to the key in that state. The result may already be clear, for
+//!    example `false` because another session holds the lock.
+//! 3. Send one command, which succeeds only if the key is still unchanged.
+//!
+//! If another client has changed the key in between, the write starts over. If the outcome of the
+//! command is unknown, the request fails, because a retry could see the first attempt's effect and
+//! wrongly return `false`.
+//!
+//! A *foreign* key is a name that was not written through an agent. It is never changed, because
+//! its holder may be `quorate lock`, whose command would then overlap with the next holder's.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Condition, DeleteOutcome, Name, Outcome, Rejection};
+use quorate_api::{Action, Condition, DeleteOutcome, LeaseId, Name, Outcome, Rejection};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
@@ -21,15 +32,15 @@ use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
 use super::sessions::{self, invalid_session};
 
-/// How long a write keeps retrying while other clients change its key.
+/// Maximum time for which a write keeps retrying while other clients change its key.
 const RACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause after a lost race. It is random, so that the writers of a key take turns.
 const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of keys in a batch, so that even the longest names fit into one request body.
 const DELETE_BATCH_LEN: usize = 500;
 
-/// A change of one key. `cas` is the `ModifyIndex` that the key must have, or 0 if it must be
-/// absent.
+/// A change of one key. For a compare-and-set, `cas` is the `ModifyIndex` that the key must have,
+/// or 0 if the key must be absent.
 #[derive(Debug)]
 enum KeyWrite {
     Set { content: Content, cas: Option<u64> },
@@ -41,10 +52,13 @@ enum KeyWrite {
 /// The next step of a write, for the key as it was read.
 #[derive(Debug)]
 enum Step {
+    /// The write needs no command, and has this result.
     Respond(bool),
+    /// The write succeeds if this conditional command does.
     Send(Action),
 }
 
+/// Handles `PUT kv/KEY`, which responds with `true` or `false`.
 pub(super) async fn put(
     State(api): State<Arc<ConsulApi>>,
     PathRest(key): PathRest,
@@ -53,22 +67,21 @@ pub(super) async fn put(
     request.allow(&["cas", "acquire", "release", "flags"])?;
     let name = parse_name(&key)?;
     let registry = api.registry(&request.token);
-    let content =
-        Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
-    content.meta()?;
+
+    // A value that is too large is rejected before any server is asked.
+    let flags = request.number("flags")?.unwrap_or(0);
+    let content = Content { value: request.body.to_vec(), flags };
+    content.to_meta()?;
+
     let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
         (cas, None, None) => KeyWrite::Set { content, cas },
         (None, Some(id), None) => {
-            let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
-            // Patroni creates a new session only after this error, so return it even if another
-            // session holds the lock.
-            if !sessions::is_alive(&registry, &session).await? {
-                return Err(invalid_session(&id));
-            }
+            let session = find_live_session(&registry, id).await?;
             KeyWrite::Acquire { content, session }
         }
         (None, None, Some(id)) => match SessionId::parse(id) {
             Some(session) => KeyWrite::Release { content, session },
+            // A malformed session cannot hold the lock.
             None => return Ok(request.json(&false)),
         },
         _ => {
@@ -77,10 +90,20 @@ pub(super) async fn put(
             ));
         }
     };
-    let current = read_key(&registry, &name).await?.0;
-    Ok(request.json(&write.apply(&registry, &name, current).await?))
+    Ok(request.json(&write.apply(&registry, &name).await?))
 }
 
+/// Returns the session with this id, and fails if it has ended. This is checked before the lock is,
+/// because Patroni creates a new session only after this error, and not after a `false`.
+async fn find_live_session(registry: &Registry<'_>, id: &str) -> Result<SessionId, ApiError> {
+    let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
+    if !sessions::is_alive(registry, &session).await? {
+        return Err(invalid_session(&id));
+    }
+    Ok(session)
+}
+
+/// Handles `DELETE kv/KEY`. With `?recurse`, it deletes all keys with that prefix.
 pub(super) async fn delete(
     State(api): State<Arc<ConsulApi>>,
     PathRest(key): PathRest,
@@ -89,23 +112,203 @@ pub(super) async fn delete(
     request.allow(&["cas", "recurse"])?;
     let cas = request.number("cas")?;
     let registry = api.registry(&request.token);
+
+    if request.has("recurse") {
+        if cas.is_some() {
+            return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
+        }
+        delete_prefix(&api, &registry, &key).await?;
+        return Ok(request.json(&true));
+    }
+
+    let name = parse_name(&key)?;
     let write = KeyWrite::Delete { cas };
-    if !request.has("recurse") {
-        let name = parse_name(&key)?;
-        let current = read_key(&registry, &name).await?.0;
-        return Ok(request.json(&write.apply(&registry, &name, current).await?));
+    Ok(request.json(&write.apply(&registry, &name).await?))
+}
+
+impl KeyWrite {
+    /// Applies the write, and returns Consul's boolean result.
+    async fn apply(&self, registry: &Registry<'_>, name: &Name) -> Result<bool, ApiError> {
+        let (mut current, _) = read_key(registry, name).await?;
+        let deadline = Instant::now() + RACE_TIMEOUT;
+        loop {
+            let action = match self.decide(name, current.as_ref())? {
+                Step::Send(action) => action,
+                // Without a command, no server would check that the client may write this key.
+                Step::Respond(result) => {
+                    registry.check_write(name.as_str()).await?;
+                    return Ok(result);
+                }
+            };
+
+            let outcome = registry.execute_once(&action).await?;
+            if self.was_applied(&outcome)? {
+                self.warn_of_loss(current.as_ref());
+                return Ok(true);
+            }
+
+            // The command was rejected, usually because another client has changed the key.
+            if Instant::now() >= deadline {
+                let reason = "not applied: other clients kept changing this key for 5 s; try again";
+                return Err(ApiError::new(500, reason));
+            }
+            sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
+            (current, _) = read_key(registry, name).await?;
+        }
     }
-    if cas.is_some() {
-        return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
+
+    /// Interprets the outcome of the write's command. Returns false if the write should start over.
+    fn was_applied(&self, outcome: &Outcome) -> Result<bool, ApiError> {
+        match outcome {
+            Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(DeleteOutcome::Now) => {
+                Ok(true)
+            }
+
+            // An acquire has lost its own session. Any other write has used the lease of the key's
+            // lock, and can start over now that this lock is gone.
+            Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired) => match self {
+                Self::Acquire { session, .. } => Err(invalid_session(session)),
+                Self::Set { .. } | Self::Release { .. } | Self::Delete { .. } => Ok(false),
+            },
+            Outcome::Rejected(Rejection::LeaseForeign) => Err(sessions::foreign_session()),
+            Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before) => Ok(false),
+
+            Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+                Err(ApiError::unexpected(outcome))
+            }
+        }
     }
-    // Check the permission first, because the list silently omits keys that the client may not
+
+    /// Warns if this write has locked a value that Consul would keep when the session ends.
+    fn warn_of_loss(&self, replaced: Option<&Key>) {
+        if let (Self::Acquire { session, .. }, Some(key)) = (self, replaced)
+            && !session.settings().deletes
+            && !key.content.value.is_empty()
+        {
+            tracing::warn!(
+                "a session with Behavior release has locked the key {:?}, which has a value. \
+                 Unlike Consul, Quorate deletes the key if the session ends before it releases \
+                 the lock: keep data that must survive in another key",
+                key.name.as_str()
+            );
+        }
+    }
+
+    /// Applies Consul's rules to the key as it was read. `current` is `None` for an absent key.
+    fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
+        let holder = current.and_then(|key| key.lease.as_ref());
+        let is_foreign = current.is_some_and(|key| key.is_foreign);
+
+        match self {
+            Self::Set { content, cas } => decide_set(name, current, content, *cas),
+            Self::Delete { cas } => decide_delete(current, *cas),
+
+            // A session may take a free lock, or a lock that it already holds.
+            Self::Acquire { content, session } => {
+                let lease = session.lease();
+                if is_foreign || holder.is_some_and(|holder| *holder != lease) {
+                    return Ok(Step::Respond(false));
+                }
+                store(name, current, content, Some(&lease))
+            }
+
+            // Only the holder may release a lock. The key stays, without a lease.
+            Self::Release { content, session } => {
+                if is_foreign || holder != Some(&session.lease()) {
+                    return Ok(Step::Respond(false));
+                }
+                store(name, current, content, None)
+            }
+        }
+    }
+}
+
+fn decide_set(
+    name: &Name,
+    current: Option<&Key>,
+    content: &Content,
+    cas: Option<u64>,
+) -> Result<Step, ApiError> {
+    if !matches_cas(current, cas) {
+        return Ok(Step::Respond(false));
+    }
+    let Some(key) = current else {
+        return store(name, None, content, None);
+    };
+    if key.is_foreign {
+        return Err(foreign_name(key));
+    }
+
+    // The lease of an expired session remains for its lock delay. Keeping that lease would soon
+    // delete the new value, and dropping it would free the lock too early.
+    if key.has_lapsed {
+        let reason = "not applied: the key's session has expired, and the key will be deleted \
+            after its lock delay; try again then";
+        return Err(ApiError::new(500, reason));
+    }
+
+    // Locks are advisory: anybody may change a locked key, and the lock stays.
+    store(name, current, content, key.lease.as_ref())
+}
+
+fn decide_delete(current: Option<&Key>, cas: Option<u64>) -> Result<Step, ApiError> {
+    let Some(key) = current else {
+        return Ok(Step::Respond(true));
+    };
+    if key.is_foreign {
+        return Err(foreign_name(key));
+    }
+    if !matches_cas(current, cas) {
+        return Ok(Step::Respond(false));
+    }
+    Ok(Step::Send(unregister(key)))
+}
+
+/// Returns whether a key meets the condition of a compare-and-set, if there is one.
+fn matches_cas(current: Option<&Key>, cas: Option<u64>) -> bool {
+    match (cas, current) {
+        (None, _) => true,
+        (Some(index), Some(key)) => index == key.index(),
+        (Some(index), None) => index == 0,
+    }
+}
+
+/// Returns the step that gives a key this content and lease, provided that the key is unchanged.
+fn store(
+    name: &Name,
+    current: Option<&Key>,
+    content: &Content,
+    lease: Option<&LeaseId>,
+) -> Result<Step, ApiError> {
+    let condition = match current {
+        Some(key) if key.content == *content && key.lease.as_ref() == lease => {
+            return Ok(Step::Respond(true));
+        }
+        Some(key) => Condition::Unchanged(key.revision.clone()),
+        None => Condition::Absent,
+    };
+    Ok(Step::Send(content.register(name, lease, condition)?))
+}
+
+/// Returns the command that deletes a key. The fencing token limits it to the value that was read.
+fn unregister(key: &Key) -> Action {
+    Action::Unregister { name: key.name.clone(), token: Some(key.token) }
+}
+
+/// Deletes all keys under a prefix. This is not atomic, so an error says how far it got.
+async fn delete_prefix(
+    api: &ConsulApi,
+    registry: &Registry<'_>,
+    prefix: &str,
+) -> Result<(), ApiError> {
+    // Check the permission first, because a list silently omits the keys that the client may not
     // read.
-    registry.check_write_prefix(&key).await?;
-    check_no_foreign_name(&api, &registry, &key).await?;
+    registry.check_write_prefix(prefix).await?;
+    check_no_foreign_name(api, registry, prefix).await?;
 
     let mut deleted = 0;
-    match delete_pages(&api, &registry, &key, &mut deleted).await {
-        Ok(()) => Ok(request.json(&true)),
+    match delete_pages(api, registry, prefix, &mut deleted).await {
+        Ok(()) => Ok(()),
         Err(error) if deleted == 0 => Err(error),
         Err(error) => Err(ApiError::new(500, format!("deleted {deleted} keys, and then: {error}"))),
     }
@@ -129,7 +332,10 @@ async fn check_no_foreign_name(
 }
 
 fn reject_foreign(keys: &[Key]) -> Result<(), ApiError> {
-    keys.iter().find(|key| key.is_foreign).map_or(Ok(()), |key| Err(foreign_name(key)))
+    match keys.iter().find(|key| key.is_foreign) {
+        Some(key) => Err(foreign_name(key)),
+        None => Ok(()),
+    }
 }
 
 /// Deletes the keys under a prefix, and counts them in `deleted` even if it then fails.
@@ -142,6 +348,7 @@ async fn delete_pages(
     let mut after = None;
     loop {
         let page = read_page(api, registry, prefix, after).await?;
+        // A foreign name may have appeared since the prefix was checked.
         reject_foreign(&page.keys)?;
         for keys in page.keys.chunks(DELETE_BATCH_LEN) {
             delete_batch(registry, keys, deleted).await?;
@@ -153,148 +360,26 @@ async fn delete_pages(
     }
 }
 
+/// Deletes some listed keys with one request, and adds them to `deleted`.
 async fn delete_batch(
     registry: &Registry<'_>,
     keys: &[Key],
     deleted: &mut usize,
 ) -> Result<(), ApiError> {
-    let unregister =
-        |key: &Key| Action::Unregister { name: key.name.clone(), token: Some(key.token) };
-    let actions = keys.iter().map(unregister).collect::<Vec<_>>();
-    let outcomes =
-        registry.call(Call::batch(registry.client.mode(), &actions).at_most_once()).await?.value;
+    let actions: Vec<_> = keys.iter().map(unregister).collect();
+    let batch = Call::batch(registry.client.mode(), &actions).at_most_once();
+    let outcomes = registry.call(batch).await?.value;
     let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(DeleteOutcome::Now);
     *deleted += outcomes.iter().filter(|outcome| is_deleted(outcome)).count();
 
+    // The remaining keys were written or deleted after they were listed. Delete them one by one.
     for (key, outcome) in keys.iter().zip(&outcomes) {
-        // Somebody has written or deleted this key since it was listed.
         if !is_deleted(outcome) {
-            let current = read_key(registry, &key.name).await?.0;
-            KeyWrite::Delete { cas: None }.apply(registry, &key.name, current).await?;
+            KeyWrite::Delete { cas: None }.apply(registry, &key.name).await?;
             *deleted += 1;
         }
     }
     Ok(())
-}
-
-impl KeyWrite {
-    /// Applies the write, starting from the key as it was just read. Returns Consul's boolean
-    /// result.
-    async fn apply(
-        &self,
-        registry: &Registry<'_>,
-        name: &Name,
-        mut current: Option<Key>,
-    ) -> Result<bool, ApiError> {
-        let deadline = Instant::now() + RACE_TIMEOUT;
-        loop {
-            let action = match self.decide(name, current.as_ref())? {
-                Step::Respond(result) => {
-                    return registry.check_write(name.as_str()).await.map(|()| result);
-                }
-                Step::Send(action) => action,
-            };
-            match (registry.execute_once(&action).await?, self) {
-                (
-                    Outcome::Granted { .. }
-                    | Outcome::Held { .. }
-                    | Outcome::Ended(DeleteOutcome::Now),
-                    _,
-                ) => {
-                    self.warn_of_loss(current.as_ref());
-                    return Ok(true);
-                }
-                (
-                    Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired),
-                    Self::Acquire { session, .. },
-                ) => {
-                    return Err(invalid_session(session));
-                }
-                (Outcome::Rejected(Rejection::LeaseForeign), _) => {
-                    return Err(sessions::foreign_session());
-                }
-                (Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before), _) => {}
-                (other @ (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }), _) => {
-                    return Err(ApiError::unexpected(&other));
-                }
-            }
-            if Instant::now() >= deadline {
-                return Err(ApiError::new(
-                    500,
-                    "not applied: other clients kept changing this key for 5 s; try again",
-                ));
-            }
-            sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
-            current = read_key(registry, name).await?.0;
-        }
-    }
-
-    /// Warns if this write has locked a value that Consul would keep when the session ends.
-    fn warn_of_loss(&self, replaced: Option<&Key>) {
-        if let (Self::Acquire { session, .. }, Some(key)) = (self, replaced)
-            && !session.settings().deletes
-            && !key.content.value.is_empty()
-        {
-            tracing::warn!(
-                "a session with Behavior release has locked the key {:?}, which has a value. \
-                 Unlike Consul, Quorate deletes the key if the session ends before it releases \
-                 the lock: keep data that must survive in another key",
-                key.name.as_str()
-            );
-        }
-    }
-
-    fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
-        let held_by = current.and_then(|key| key.lease.clone());
-        let is_at = |cas: &Option<u64>| {
-            cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.index() == cas))
-        };
-        let (content, lease) = match (self, current) {
-            (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Respond(false)),
-            // The holder may be `quorate lock`, whose command would then overlap with the next
-            // holder's.
-            (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => {
-                return Err(foreign_name(key));
-            }
-            (Self::Acquire { .. } | Self::Release { .. }, Some(key)) if key.is_foreign => {
-                return Ok(Step::Respond(false));
-            }
-            // Keeping the lease would soon delete the new value. Dropping the lease would free the
-            // lock too early.
-            (Self::Set { .. }, Some(key)) if key.has_lapsed => {
-                let reason = "not applied: the key's session has expired, and the key will be \
-                    deleted after its lock delay; try again then";
-                return Err(ApiError::new(500, reason));
-            }
-            // Locks are advisory: anybody may change a locked key, and the lock stays.
-            (Self::Set { content, .. }, _) => (content, held_by.clone()),
-            (Self::Acquire { content, session }, _)
-                if held_by.as_ref().is_none_or(|lease| *lease == session.lease()) =>
-            {
-                (content, Some(session.lease()))
-            }
-            (Self::Release { content, session }, _) if held_by == Some(session.lease()) => {
-                (content, None)
-            }
-            (Self::Acquire { .. } | Self::Release { .. }, _) => return Ok(Step::Respond(false)),
-            (Self::Delete { .. }, None) => return Ok(Step::Respond(true)),
-            (Self::Delete { cas }, Some(_)) if !is_at(cas) => return Ok(Step::Respond(false)),
-            (Self::Delete { .. }, Some(key)) => {
-                return Ok(Step::Send(Action::Unregister {
-                    name: name.clone(),
-                    token: Some(key.token),
-                }));
-            }
-        };
-        let condition = match current {
-            Some(key) if key.content == *content && lease == held_by => {
-                return Ok(Step::Respond(true));
-            }
-            Some(key) => Condition::Unchanged(key.revision.clone()),
-            None => Condition::Absent,
-        };
-        Ok(Step::Send(content.register(name, lease.as_ref(), condition)?))
-    }
 }
 
 fn foreign_name(Key { name, revision, .. }: &Key) -> ApiError {
