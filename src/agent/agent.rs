@@ -1,4 +1,16 @@
 //! Opens the ports of an agent, and runs its parts.
+//!
+//! An agent starts in two steps. [`Agent::bind`] opens the sockets and the file of registrations,
+//! so that the caller learns about every such failure before anything is served. [`Agent::run`]
+//! then starts each part as a task:
+//!
+//! - the watches that maintain the *catalog*, which is the agent's local copy of the registry
+//! - the DNS server, which responds from the catalog
+//! - the *registrar*, which keeps this machine's services registered at the servers
+//! - the *loader*, which passes the services in the configuration files to the registrar
+//! - the *Consul port*, which serves Consul's HTTP API
+//!
+//! An agent without a Consul port has neither a registrar nor a loader.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +33,8 @@ use crate::machine;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
 
-/// How long one step of the start may delay the Consul port. It then continues in the background.
+/// Maximum time for which one step of the startup may delay the Consul port. A slower step is
+/// completed by a background task.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An agent whose ports are open.
@@ -31,56 +44,8 @@ pub struct Agent {
     config: Config,
     dns: Option<DnsPorts>,
     consul: Option<ConsulPort>,
+    /// The signal that makes the loader read the configuration files again.
     reload: Arc<Notify>,
-}
-
-/// The sockets for DNS, and the runtime that they are registered with.
-#[derive(Debug)]
-struct DnsPorts {
-    sockets: Vec<DnsSockets>,
-    runtime: DnsRuntime,
-}
-
-impl DnsPorts {
-    /// Returns None if there are no addresses.
-    fn open(addresses: &[SocketAddr]) -> Result<Option<Self>, BindError> {
-        let Some(&first) = addresses.first() else { return Ok(None) };
-        let runtime = DnsRuntime::start().map_err(|error| BindError::Dns(first, error))?;
-        let bind = |&address| {
-            let _context = runtime.handle().enter();
-            DnsSockets::bind(address, addresses).map_err(|error| BindError::Dns(address, error))
-        };
-        let sockets = addresses.iter().map(bind).collect::<Result<_, _>>()?;
-        Ok(Some(Self { sockets, runtime }))
-    }
-
-    async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
-        let connections_each = connections_max.div_ceil(self.sockets.len());
-        let mut ports = JoinSet::new();
-        for sockets in self.sockets {
-            ports.spawn_on(sockets.serve(zone.clone(), connections_each), self.runtime.handle());
-        }
-        ports.join_all().await;
-    }
-}
-
-/// The socket of the Consul port, and the registrations that were made through it.
-#[derive(Debug)]
-struct ConsulPort {
-    listener: TcpListener,
-    address: SocketAddr,
-    file: RegistrationFile,
-    saved: SavedRegistrations,
-}
-
-impl ConsulPort {
-    fn open(address: SocketAddr, config: &Config) -> Result<Self, BindError> {
-        let listener = listen(address).map_err(|error| BindError::Consul(address, error))?;
-        let address = listener.local_addr().map_err(|error| BindError::Consul(address, error))?;
-        let opened = RegistrationFile::open(config.registrations.as_deref(), address);
-        let (file, saved) = opened.map_err(BindError::Registrations)?;
-        Ok(Self { listener, address, file, saved })
-    }
 }
 
 /// A port or a file that cannot be opened.
@@ -100,7 +65,10 @@ impl Agent {
     /// each request.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
         let dns = DnsPorts::open(&config.dns)?;
-        let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
+        let consul = match config.consul {
+            Some(address) => Some(ConsulPort::open(address, &config)?),
+            None => None,
+        };
         Ok(Self { client, config, dns, consul, reload: Arc::default() })
     }
 
@@ -130,7 +98,9 @@ impl Agent {
         let mut parts = JoinSet::new();
         let metrics = Arc::new(Metrics::new());
         let service_client = self.service_client();
-        let catalogs = self.start_copies(&mut parts);
+        let catalogs = self.start_catalogs(&mut parts);
+
+        // DNS starts first, because it depends on none of the steps below.
         let zone = Arc::new(Zone::new(&self.config, catalogs.clone(), metrics.clone()));
         if let Some(ports) = self.dns {
             parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
@@ -143,19 +113,22 @@ impl Agent {
             return;
         };
 
-        // Publishing the saved services without the address would change every catalog twice.
+        // Detect this machine's address before the registrar starts. Publishing the saved services
+        // without the address would change every catalog twice.
         let _ = timeout(START_TIMEOUT, machine::detect_address(&self.client, &self.config)).await;
         parts.spawn(machine::report_name_conflicts(
             self.config.clone(),
             catalogs.services.clone(),
             metrics.clone(),
         ));
+
         let registrar =
             Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);
         let registrar = Arc::new(registrar);
         parts.spawn(registrar.clone().run(file));
 
-        // A heartbeat for a check from a file must not arrive before the check.
+        // Load the files before serving requests, because a heartbeat for a check that a file
+        // defines would otherwise be rejected. The loader drops `loaded` when it is done.
         let (loaded, first_load) = oneshot::channel();
         let loader = DefinitionLoader::new(self.config.clone(), registrar.clone(), metrics.clone());
         parts.spawn(loader.run(self.reload, loaded));
@@ -166,27 +139,88 @@ impl Agent {
         parts.join_all().await;
     }
 
+    /// Returns a client in the mode of services, which may differ from the mode of names.
     fn service_client(&self) -> Client {
         self.client.with_mode(self.config.service_mode.unwrap_or(self.client.mode()))
     }
 
-    /// Starts one watch for each mode that the agent uses.
-    fn start_copies(&self, parts: &mut JoinSet<()>) -> Catalogs {
-        let mut start = |client, followed| {
-            let catalog = Arc::new(Catalog::new(self.config.catalog, followed));
-            parts.spawn(catalog::follow(
-                client,
-                followed,
-                self.config.prefixes.clone(),
-                catalog.clone(),
-            ));
-            catalog
-        };
+    /// Starts one catalog for each mode that the agent uses, because a watch covers only one mode.
+    fn start_catalogs(&self, parts: &mut JoinSet<()>) -> Catalogs {
         if self.service_client().mode() == self.client.mode() {
-            let catalog = start(self.client.clone(), Followed::Everything);
+            let catalog = self.start_catalog(self.client.clone(), Followed::Everything, parts);
             return Catalogs { services: catalog.clone(), names: catalog };
         }
-        let services = start(self.service_client(), Followed::Groups);
-        Catalogs { services, names: start(self.client.clone(), Followed::Names) }
+
+        let services = self.start_catalog(self.service_client(), Followed::Groups, parts);
+        let names = self.start_catalog(self.client.clone(), Followed::Names, parts);
+        Catalogs { services, names }
+    }
+
+    /// Returns an empty catalog, and spawns the watch that fills and updates it.
+    fn start_catalog(
+        &self,
+        client: Client,
+        followed: Followed,
+        parts: &mut JoinSet<()>,
+    ) -> Arc<Catalog> {
+        let catalog = Arc::new(Catalog::new(self.config.catalog, followed));
+        let prefixes = self.config.prefixes.clone();
+        parts.spawn(catalog::follow(client, followed, prefixes, catalog.clone()));
+        catalog
+    }
+}
+
+/// The sockets for DNS, and the runtime that they are registered with.
+#[derive(Debug)]
+struct DnsPorts {
+    sockets: Vec<DnsSockets>,
+    runtime: DnsRuntime,
+}
+
+impl DnsPorts {
+    /// Opens the sockets of each address. Returns `None` if there are no addresses.
+    fn open(addresses: &[SocketAddr]) -> Result<Option<Self>, BindError> {
+        let Some(&first) = addresses.first() else { return Ok(None) };
+        let runtime = DnsRuntime::start().map_err(|error| BindError::Dns(first, error))?;
+
+        let mut sockets = Vec::new();
+        for &address in addresses {
+            // A socket is registered with the current runtime, which has to be that of DNS.
+            let _context = runtime.handle().enter();
+            let bound = DnsSockets::bind(address, addresses);
+            sockets.push(bound.map_err(|error| BindError::Dns(address, error))?);
+        }
+        Ok(Some(Self { sockets, runtime }))
+    }
+
+    /// Serves DNS on its own runtime. The addresses share the limit on TCP connections equally.
+    async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
+        let connections_each = connections_max.div_ceil(self.sockets.len());
+        let mut ports = JoinSet::new();
+        for sockets in self.sockets {
+            ports.spawn_on(sockets.serve(zone.clone(), connections_each), self.runtime.handle());
+        }
+        ports.join_all().await;
+    }
+}
+
+/// The socket of the Consul port, and the registrations that were made through it.
+#[derive(Debug)]
+struct ConsulPort {
+    listener: TcpListener,
+    address: SocketAddr,
+    file: RegistrationFile,
+    /// The content of the file at startup.
+    saved: SavedRegistrations,
+}
+
+impl ConsulPort {
+    fn open(address: SocketAddr, config: &Config) -> Result<Self, BindError> {
+        let listener = listen(address).map_err(|error| BindError::Consul(address, error))?;
+        let address = listener.local_addr().map_err(|error| BindError::Consul(address, error))?;
+
+        let opened = RegistrationFile::open(config.registrations.as_deref(), address);
+        let (file, saved) = opened.map_err(BindError::Registrations)?;
+        Ok(Self { listener, address, file, saved })
     }
 }

@@ -17,6 +17,7 @@ pub struct Config {
     pub dns: Vec<SocketAddr>,
     /// The address for Consul's API, and for the agent's health and metrics.
     pub consul: Option<SocketAddr>,
+    /// The domain under which DNS serves names, such as `quorate` in `web.service.quorate`.
     pub domain: DnsName,
     /// The only datacenter that clients may ask for.
     pub datacenter: DnsName,
@@ -32,6 +33,7 @@ pub struct Config {
     /// The file that keeps registrations across restarts. The default is named after the Consul
     /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration.
     pub registrations: Option<PathBuf>,
+    /// The choice between copying the whole registry and only what this machine queries.
     pub catalog: CatalogMode,
     /// Only groups and names with one of these prefixes are copied. An empty list copies all.
     pub prefixes: Vec<String>,
@@ -49,7 +51,8 @@ impl Config {
     pub const MEMORY_MIN: usize = 64 << 20;
     pub const MEMORY_DEFAULT: usize = 1 << 30;
 
-    /// Returns the address that the agent reports for its own machine.
+    /// Returns the address that the agent reports for its own machine. Loopback is the placeholder
+    /// until the address has been detected.
     pub(crate) fn own_address(&self) -> Host {
         self.advertise.get().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
     }
@@ -80,6 +83,7 @@ impl Default for Config {
 /// route to its servers, and again if the machine loses that address. Clones share the address.
 #[derive(Clone, Debug, Default)]
 pub struct AdvertisedAddress {
+    /// The address that the operator has set, which takes precedence.
     configured: Option<Host>,
     detected: Arc<Mutex<Option<IpAddr>>>,
 }
@@ -87,8 +91,11 @@ pub struct AdvertisedAddress {
 impl AdvertisedAddress {
     /// Returns the present address, or None until it has been detected.
     pub fn get(&self) -> Option<Host> {
-        let detected = || *self.detected.lock().unwrap_or_else(PoisonError::into_inner);
-        self.configured.clone().or_else(|| detected().map(Host::Ip))
+        if let Some(host) = &self.configured {
+            return Some(host.clone());
+        }
+        let detected = *self.detected.lock().unwrap_or_else(PoisonError::into_inner);
+        detected.map(Host::Ip)
     }
 
     pub(crate) fn is_configured(&self) -> bool {
@@ -115,9 +122,16 @@ impl DnsName {
     /// A domain, a datacenter and an encoded address together have to fit in the 255 bytes of a
     /// name.
     const LEN_MAX: usize = 100;
+    /// The limit of DNS for the part between two dots, in bytes.
+    const LABEL_LEN_MAX: usize = 63;
 
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    fn is_label(label: &str) -> bool {
+        (1..=Self::LABEL_LEN_MAX).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     }
 }
 
@@ -131,11 +145,7 @@ impl FromStr for DnsName {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_suffix('.').unwrap_or(text);
-        let is_label = |label: &str| {
-            (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
-        };
-        if text.len() > Self::LEN_MAX || !text.split('.').all(is_label) {
+        if text.len() > Self::LEN_MAX || !text.split('.').all(Self::is_label) {
             return Err(InvalidDnsName);
         }
         Ok(Self(text.to_ascii_lowercase()))

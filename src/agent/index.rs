@@ -1,4 +1,7 @@
 //! Numbers for Consul's `X-Consul-Index` where the registry has none.
+//!
+//! Consul's clients detect a change by comparing the index of a response with that of the previous
+//! one. The agent stores no indexes on disk, so it derives new ones from the clock.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Returns a random time within half of the mean.
+/// Returns a random duration between 0.5 and 1.5 times the mean.
 pub(crate) fn jittered(mean: Duration) -> Duration {
     mean.mul_f64(rand::random_range(0.5..1.5))
 }

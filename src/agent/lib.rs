@@ -1,8 +1,9 @@
-//! Quorate for programs that people already run: DNS, and a part of Consul's HTTP API.
+//! Quorate's agent, which serves DNS and a part of Consul's HTTP API, so that existing programs can
+//! use the registry without a Quorate client.
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is an ordinary client of
 //! the servers' public API, and stores only the registrations of its own machine. It follows
-//! protocol G1 to G9.
+//! the rules G1 to G9 in `docs/internals/protocol/agent.md`.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
