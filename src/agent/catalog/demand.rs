@@ -1,4 +1,15 @@
 //! The part of the registry that an agent copies (protocol G8). This module does no I/O.
+//!
+//! An on-demand copy has only the services that its machine uses. A query for another service takes
+//! it through these states:
+//!
+//! 1. *Listed*: the service is in the list of all group names, which the agent refreshes
+//!    periodically. A service that is not listed may be newer than the list, so the agent asks a
+//!    server about that one name. This is a *lookup*, and lookups are rate-limited.
+//! 2. *Wanted*: a query has needed the service, so the watch's next filter includes it.
+//! 3. *Loaded*: a server has sent all members of the service, and the copy can serve them.
+//!
+//! A full copy begins with everything wanted and loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -17,7 +28,7 @@ const LOOKUP_PERIOD: Duration = Duration::from_secs(5);
 /// The time for which a lookup may delay a negative response.
 const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 
-/// Which services an agent copies.
+/// The choice of services that an agent copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CatalogMode {
     /// All services, so that each one can be resolved during an outage.
@@ -43,6 +54,14 @@ impl FromStr for CatalogMode {
     }
 }
 
+/// The kinds of entries that a copy has. An agent that uses two modes has a copy for each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Followed {
+    Everything,
+    Groups,
+    Names,
+}
+
 /// The part of the registry that a query reads.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Need<'a> {
@@ -51,9 +70,10 @@ pub(crate) enum Need<'a> {
     Names,
 }
 
-/// A part of the registry.
+/// A part of the registry that a watch can select.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Subscription {
+    /// Single groups. They do not matter if `has_all_groups` is set.
     pub groups: BTreeSet<Group>,
     pub has_all_groups: bool,
     pub has_names: bool,
@@ -65,13 +85,14 @@ impl Subscription {
     }
 }
 
-/// What the machine has asked for, and how much of it the copy has.
+/// The part of the registry that the machine has asked for, and the part that the copy has.
 ///
 /// Invariants:
 /// - `wanted` and `loaded` only grow, so a change of the filter never drops an entry.
 /// - A group is wanted only if it exists or is registered here, so made-up names cost nothing.
-/// - A group is wanted together with all listed groups that differ from it only in case, so that a
-///   name resolves to the same group as in a full copy.
+/// - A group is wanted together with its *spellings*, the listed groups that differ from it only in
+///   case, so that a name resolves to the same group as in a full copy.
+/// - `lookups` has at most [`LOOKUPS_MAX`] items, which is the rate limit.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     pub wanted: Subscription,
@@ -79,12 +100,19 @@ pub(super) struct Demand {
     pub loaded: Subscription,
     /// The groups of the last list and the wanted groups, by their names in lower case.
     listed: BTreeMap<String, Vec<Group>>,
+    /// True once a server has sent a list.
     has_list: bool,
     /// The recent lookups of unlisted services, which may have appeared since the last list.
     lookups: BTreeMap<Group, GroupLookup>,
-    /// The services that the rate limit has put off, in order of arrival, with their latest
-    /// queries. Without this queue, the same absent names could use up every period.
-    waiting: Vec<(Group, Instant)>,
+    /// The services that the rate limit has put off, in order of arrival. Without this queue, the
+    /// same absent names could use up every period.
+    waiting: Vec<WaitingLookup>,
+}
+
+#[derive(Debug)]
+struct WaitingLookup {
+    group: Group,
+    last_queried: Instant,
 }
 
 #[derive(Debug)]
@@ -106,7 +134,10 @@ impl Demand {
 
     /// Returns the known groups that a service name may refer to.
     fn spellings(&self, service: &str) -> &[Group] {
-        self.listed.get(&service.to_ascii_lowercase()).map_or(&[], Vec::as_slice)
+        match self.listed.get(&service.to_ascii_lowercase()) {
+            Some(groups) => groups,
+            None => &[],
+        }
     }
 
     pub fn lists_any(&self) -> bool {
@@ -125,14 +156,17 @@ impl Demand {
         self.covers(&self.wanted, need)
     }
 
+    /// Returns whether a part has everything that a query needs, which for a service is all of its
+    /// spellings.
     fn covers(&self, part: &Subscription, need: Need) -> bool {
         match need {
             Need::Names => part.has_names,
-            Need::Service(service) if !part.has_all_groups => {
+            Need::AllServices => part.has_all_groups,
+            Need::Service(_) if part.has_all_groups => true,
+            Need::Service(service) => {
                 let groups = self.spellings(service);
                 !groups.is_empty() && groups.iter().all(|group| part.groups.contains(group))
             }
-            Need::Service(_) | Need::AllServices => part.has_all_groups,
         }
     }
 
@@ -159,43 +193,63 @@ impl Demand {
         }
     }
 
+    /// Replaces the list of all groups with a newer one from a server.
     pub fn set_list(&mut self, groups: Vec<Group>) {
         self.has_list = true;
         self.listed.clear();
-        groups.into_iter().for_each(|group| self.add_to_list(group));
-        self.wanted.groups.clone().iter().for_each(|group| self.want_group(group));
-    }
+        for group in groups {
+            self.add_to_list(group);
+        }
 
-    /// Asks for the lookup of an unlisted service. Returns whether any lookup has begun.
+        // A wanted group stays listed even without members, and its new spellings become wanted.
+        for group in self.wanted.groups.clone() {
+            self.want_group(&group);
+        }
+    }
+}
+
+/// Lookups of unlisted services.
+impl Demand {
+    /// Queues the lookup of an unlisted service, and begins as many queued lookups as the rate
+    /// limit allows. Returns whether any lookup has begun, which may be that of another service.
     pub fn begin_lookup(&mut self, service: &str, now: Instant) -> bool {
+        // Old lookups stop counting against the limit, and names that are no longer queried lose
+        // their turns.
         self.lookups.retain(|_, lookup| now < lookup.began + LOOKUP_PERIOD);
-        self.waiting.retain(|(_, queried)| now < *queried + LOOKUP_PERIOD);
-        if let Some(at) = self.waiting.iter().position(|(group, _)| group.as_str() == service) {
-            self.waiting[at].1 = now;
+        self.waiting.retain(|waiting| now < waiting.last_queried + LOOKUP_PERIOD);
+
+        let queued = self.waiting.iter_mut().find(|waiting| waiting.group.as_str() == service);
+        if let Some(waiting) = queued {
+            waiting.last_queried = now;
         } else if self.waiting.len() < WAITING_MAX
             && !self.lookups.contains_key(service)
             && let Ok(group) = service.parse()
         {
-            self.waiting.push((group, now));
+            self.waiting.push(WaitingLookup { group, last_queried: now });
         }
 
         let count = self.waiting.len().min(LOOKUPS_MAX - self.lookups.len());
-        for (group, _) in self.waiting.drain(..count) {
-            self.lookups.insert(group, GroupLookup { began: now, is_done: false });
+        for waiting in self.waiting.drain(..count) {
+            self.lookups.insert(waiting.group, GroupLookup { began: now, is_done: false });
         }
+        debug_assert!(self.lookups.len() <= LOOKUPS_MAX, "the rate limit of lookups is exceeded");
         count > 0
     }
 
     /// Returns whether a query for this service should wait for its lookup.
     pub fn awaits_lookup(&self, service: &str, now: Instant) -> bool {
-        self.lookups.get(service).is_some_and(|it| !it.is_done && now < it.began + LOOKUP_WAIT)
+        let Some(lookup) = self.lookups.get(service) else { return false };
+        !lookup.is_done && now < lookup.began + LOOKUP_WAIT
     }
 
+    /// Returns the group of the oldest lookup that has no result yet.
     pub fn next_lookup(&self) -> Option<Group> {
         let pending = self.lookups.iter().filter(|(_, lookup)| !lookup.is_done);
-        pending.min_by_key(|(_, lookup)| lookup.began).map(|(group, _)| group.clone())
+        let (group, _) = pending.min_by_key(|(_, lookup)| lookup.began)?;
+        Some(group.clone())
     }
 
+    /// Records the result of a lookup. A group that exists becomes wanted.
     pub fn end_lookup(&mut self, group: &Group, exists: bool) {
         if let Some(lookup) = self.lookups.get_mut(group) {
             lookup.is_done = true;

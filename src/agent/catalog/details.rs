@@ -1,5 +1,9 @@
 //! The parts of a registration that only Consul's API shows.
 //!
+//! In the registry, a service is just a member of a group with metadata. An agent stores the rest
+//! of a registration, such as its id and its checks, under reserved keys of that metadata. As in
+//! Consul, a *node* is the machine of an agent.
+//!
 //! Agents of different releases exchange these types as JSON in a member's metadata. A new field
 //! therefore needs a default, and unknown fields are ignored.
 
@@ -17,8 +21,11 @@ const NODE_LEN_MAX: usize = 255;
 /// The facts that an agent publishes about a registered instance, beside its tags and its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InstanceDetails {
+    /// The service id, which is unique on its node.
     pub id: String,
+    /// The name of the node.
     pub node: String,
+    /// The address that the node advertises, if its agent knows it.
     pub node_address: Option<Host>,
     /// False if the service has the address of its node. RabbitMQ then uses the node's name.
     pub has_address: bool,
@@ -31,6 +38,7 @@ pub(crate) struct InstanceDetails {
     /// metadata uses that key for the list of tags.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meta_tags: Option<String>,
+    /// The checks of the machine, followed by those of the service.
     pub checks: Vec<CheckSummary>,
 }
 
@@ -61,6 +69,7 @@ pub(crate) struct SharedMember {
 }
 
 impl SharedMember {
+    /// The key in a member's metadata.
     pub const KEY: &str = "consul-shared";
 }
 

@@ -1,4 +1,9 @@
-//! Tells an on-demand copy which groups exist (protocol G8).
+//! Finds out which groups exist, for a copy that loads services on demand (protocol G8).
+//!
+//! Such a copy has to distinguish a service that it has not loaded from one that does not exist,
+//! even during an outage. So one task periodically reads the list of all group names. A second task
+//! asks about single names that are queried but not listed, because they may be newer than the
+//! list.
 
 use std::time::Duration;
 
@@ -18,8 +23,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) async fn refresh_list(client: &Client, catalog: &Catalog) {
     let mut retry_pause = RETRY_PAUSE;
     while !catalog.read().demand.loaded.has_all_groups {
-        // The list of a cluster that was just rebuilt would lack running services.
+        // Wait for the end of any fault, because the list of a cluster that was just rebuilt would
+        // lack running services.
         let prefixes = catalog.wait_for(|state| state.followed_prefixes()).await;
+
         let pause = match read_list(client, prefixes).await {
             Ok(groups) => {
                 let period = PERIOD_MIN.max(PERIOD_PER_GROUP * groups.len() as u32);
@@ -29,14 +36,18 @@ pub(super) async fn refresh_list(client: &Client, catalog: &Catalog) {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the list of services, and will keep trying");
-                let next_pause = PERIOD_MIN.min(retry_pause * 2);
-                std::mem::replace(&mut retry_pause, next_pause)
+                let pause = retry_pause;
+                retry_pause = PERIOD_MIN.min(retry_pause * 2);
+                pause
             }
         };
+
+        // Jitter keeps the agents of a cluster from reading their lists at the same time.
         sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
     }
 }
 
+/// Reads the names of all groups under these prefixes, page by page.
 async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>, String> {
     let mut list = Vec::new();
     for prefix in prefixes {
@@ -44,6 +55,8 @@ async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>,
         loop {
             let query = Query::Groups { page: page.clone() };
             let reply = client.query(&query).await.map_err(|error| error.to_string())?;
+
+            // An `ap` server that has just started, or was partitioned, may not know all groups.
             if reply.provenance.is_sure == Some(false) {
                 return Err("the server is unsure".to_owned());
             }
@@ -51,6 +64,7 @@ async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>,
                 return Err("the response is not a list of groups".to_owned());
             };
             list.extend(groups.into_iter().map(|count| count.group));
+
             let Some(next) = next else { break };
             page.after = Some(next);
         }
@@ -63,9 +77,11 @@ async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>,
 pub(super) async fn look_up_unlisted(client: &Client, catalog: &Catalog) {
     loop {
         let group = catalog.wait_for(|state| state.demand.next_lookup()).await;
+
+        // If the group exists, it is the first of all groups that have its name as a prefix.
         let page = Page { prefix: group.to_string(), after: None, limit: 1 };
         let found = client.without_retries().groups(page).await;
-        let exists = found.is_ok_and(|found| found.items.iter().any(|it| it.group == group));
+        let exists = found.is_ok_and(|found| found.items.iter().any(|item| item.group == group));
         catalog.change_demand(|demand| demand.end_lookup(&group, exists));
     }
 }

@@ -1,4 +1,4 @@
-//! The address of a machine.
+//! The address of a machine, as it appears in members, owners and flags.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,23 +16,36 @@ pub enum Host {
 }
 
 impl Host {
-    /// Parses `HOST:PORT`.
+    /// Parses `HOST:PORT`, in which an IPv6 address has brackets.
     pub(crate) fn with_port(text: &str) -> Option<(Self, u16)> {
         let (host, port) = split_address(text)?;
         let host = match host.strip_prefix('[') {
             Some(ip) => Self::Ip(ip.trim_end_matches(']').parse().ok()?),
-            None => host.parse().map_or_else(|_| Self::Name(host.to_owned()), Self::Ip),
+            None => match host.parse() {
+                Ok(ip) => Self::Ip(ip),
+                Err(_) => Self::Name(host.to_owned()),
+            },
         };
         Some((host, port))
     }
+}
 
-    /// Parses an owner that is `HOST:PORT` or a bare IP address. A bare word is not treated as a
-    /// host name, because most owners are plain words.
-    pub(crate) fn of_owner(text: &str) -> Option<(Self, Option<u16>)> {
-        match text.parse() {
-            Ok(ip) => Some((Self::Ip(ip), None)),
-            Err(_) => Self::with_port(text).map(|(host, port)| (host, Some(port))),
+/// The owner of a name, if that owner is an address.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct OwnerAddress {
+    pub host: Host,
+    pub port: Option<u16>,
+}
+
+impl OwnerAddress {
+    /// Parses `HOST:PORT` or a bare IP address. A bare word is not treated as a host name, because
+    /// most owners are plain words.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if let Ok(ip) = text.parse() {
+            return Some(Self { host: Host::Ip(ip), port: None });
         }
+        let (host, port) = Host::with_port(text)?;
+        Some(Self { host, port: Some(port) })
     }
 }
 
@@ -50,16 +63,18 @@ impl FromStr for Host {
     type Err = InvalidHost;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let host = text
-            .parse()
-            .map(Self::Ip)
-            .ok()
-            .or_else(|| Some(Self::with_port(&format!("{text}:1"))?.0));
-        match host {
-            Some(Self::Ip(ip)) if ip.is_unspecified() => Err(InvalidHost::Unspecified),
-            Some(host) => Ok(host),
-            None => Err(InvalidHost::Malformed),
+        let host = if let Ok(ip) = text.parse() {
+            Self::Ip(ip)
+        } else {
+            // Appending any port lets us apply the same rules as to the host of a member.
+            let (host, _) = Self::with_port(&format!("{text}:1")).ok_or(InvalidHost::Malformed)?;
+            host
+        };
+
+        if matches!(host, Self::Ip(ip) if ip.is_unspecified()) {
+            return Err(InvalidHost::Unspecified);
         }
+        Ok(host)
     }
 }
 

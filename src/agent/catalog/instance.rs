@@ -1,19 +1,30 @@
-//! Members as instances of a service.
+//! Decodes a member of a group into instances of a service, as Consul's API shows them.
+//!
+//! A member can stand for any number of instances:
+//!
+//! - `alice` is not an address, and stands for none.
+//! - `10.0.0.5:80` with arbitrary metadata, as from `quorate run`, stands for one.
+//! - A member that an agent has published has [`InstanceDetails`] in its metadata. Only such a
+//!   member may have the port 0, which means that the service has no port.
+//! - If several service ids were registered with the same name, address and port, their member also
+//!   has a [`SharedMember`], and stands for one instance for each id.
+//!
+//! Anybody who may write a group chooses its metadata, so malformed parts are ignored.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use quorate_api::host::split_address;
 use quorate_api::{Group, Member, Meta};
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::details::{InstanceDetails, SharedMember, Weights};
 use super::host::Host;
 use crate::health::HealthStatus;
 
-/// A registration, or a member that is a `HOST:PORT` and that no agent has registered. This
-/// is the decoded form, which exists only briefly, for example while a response is written.
+/// One instance of a service. This decoded form exists only briefly, for example while a response
+/// is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
     /// The group, whose case may differ from the name that a client has asked for.
@@ -38,50 +49,54 @@ impl Instance {
             return Vec::new();
         }
 
-        let mut newest = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
-        let shared =
-            newest.get(SharedMember::KEY).and_then(|it| SharedMember::deserialize(it).ok());
-        let Some(SharedMember { own_tags, others }) = shared else {
-            return Vec::from_iter(Self::parse(service, member, newest));
+        let mut meta = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
+        let Some(SharedMember { own_tags, others }) = read_field(&meta, SharedMember::KEY) else {
+            return Vec::from_iter(Self::parse(service, member, meta));
         };
-        newest["tags"] = own_tags;
-        let Some(newest) = Self::parse(service, member, newest) else { return Vec::new() };
+
+        // A shared member describes its newest instance, but with the tags of all instances.
+        meta["tags"] = own_tags;
+        let Some(newest) = Self::parse(service, member, meta) else { return Vec::new() };
 
         // One agent publishes all ids of a member. Without this rule, a few bytes of metadata could
         // stand for a whole instance, or for a whole node in the copy's index of machines.
-        let has_same_agent =
-            |other: &Self| other.agent().is_some_and(|it| Some(it) == newest.agent());
-        let others = others.into_iter().filter_map(|meta| Self::parse(service, member, meta));
-        let mut instances = Vec::from_iter(others.filter(has_same_agent));
+        let mut instances = Vec::new();
+        for other_meta in others {
+            if let Some(other) = Self::parse(service, member, other_meta)
+                && other.details.is_some()
+                && other.agent() == newest.agent()
+            {
+                instances.push(other);
+            }
+        }
+
         instances.push(newest);
-        instances.sort_by(|a, b| a.id().cmp(b.id()));
+        instances.sort_by(|left, right| left.id().cmp(right.id()));
         instances
     }
 
-    /// Reads the metadata of a single instance.
+    /// Reads the metadata of a single instance. Returns `None` if the member is not an address.
     pub fn parse(service: &Group, member: &Member, meta: Value) -> Option<Self> {
-        let mut fields = match meta {
-            Value::Object(fields) => fields,
-            _ => Map::new(),
-        };
-        let tags = fields.get("tags").and_then(Value::as_array).into_iter().flatten();
-        let tags = tags.filter_map(Value::as_str).map(str::to_owned).collect();
-
-        let details = fields
-            .get(InstanceDetails::KEY)
-            .and_then(|it| Box::<InstanceDetails>::deserialize(it).ok())
+        let details = read_field::<Box<InstanceDetails>>(&meta, InstanceDetails::KEY)
             .filter(|details| details.has_plausible_node());
         let (host, port) = match member.as_str().strip_suffix(":0") {
             Some(host) if details.is_some() => (host.parse().ok()?, 0),
             _ => Host::with_port(member.as_str())?,
         };
-        if let Some(text) = details.as_ref().and_then(|details| details.meta_tags.clone()) {
-            fields.insert("tags".to_owned(), text.into());
+
+        let tags = match meta["tags"].as_array() {
+            Some(tags) => tags.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            None => Vec::new(),
+        };
+
+        // The service's own value for the key `tags` had to make way for the list of tags.
+        let mut meta = string_fields(meta);
+        if let Some(details) = &details
+            && let Some(text) = &details.meta_tags
+        {
+            meta.insert("tags".to_owned(), text.clone());
         }
-        let meta = fields
-            .into_iter()
-            .filter_map(|(key, value)| Some((key, value.as_str()?.to_owned())))
-            .collect();
+
         Some(Self {
             service: service.clone(),
             member: member.clone(),
@@ -95,7 +110,10 @@ impl Instance {
 
     /// Returns the id that the instance was registered with, or else its member.
     pub fn id(&self) -> &str {
-        self.details.as_ref().map_or(self.member.as_str(), |details| &details.id)
+        match &self.details {
+            Some(details) => &details.id,
+            None => self.member.as_str(),
+        }
     }
 
     /// Returns the name and the address of the agent that the instance was registered with.
@@ -105,15 +123,16 @@ impl Instance {
 
     /// Returns the name of the agent that the instance was registered with, or else its host.
     pub fn node_name(&self) -> String {
-        self.details.as_ref().map_or_else(|| self.host.to_string(), |details| details.node.clone())
+        match &self.details {
+            Some(details) => details.node.clone(),
+            None => self.host.to_string(),
+        }
     }
 
     /// Returns the address that the instance's agent advertises, or else its host.
     pub fn node_address(&self) -> &Host {
-        self.details
-            .as_ref()
-            .and_then(|details| details.node_address.as_ref())
-            .unwrap_or(&self.host)
+        let advertised = self.details.as_ref().and_then(|details| details.node_address.as_ref());
+        advertised.unwrap_or(&self.host)
     }
 
     /// Returns the address that a dual-stack instance has registered for its other IP version.
@@ -125,10 +144,8 @@ impl Instance {
 
     /// Returns whether no check has a warning. A critical instance is not a member at all.
     pub fn is_passing(&self) -> bool {
-        self.details
-            .iter()
-            .flat_map(|details| &details.checks)
-            .all(|check| check.status == HealthStatus::Passing)
+        let Some(details) = &self.details else { return true };
+        details.checks.iter().all(|check| check.status == HealthStatus::Passing)
     }
 
     pub fn weights(&self) -> Weights {
@@ -139,6 +156,24 @@ impl Instance {
     pub fn weight(&self) -> u16 {
         if self.is_passing() { self.weights().passing } else { self.weights().warning }
     }
+}
+
+/// Decodes one field of the metadata. Returns `None` if the field is missing or malformed.
+fn read_field<T: DeserializeOwned>(meta: &Value, key: &str) -> Option<T> {
+    T::deserialize(meta.get(key)?).ok()
+}
+
+/// Returns the fields of the metadata whose values are strings.
+fn string_fields(meta: Value) -> BTreeMap<String, String> {
+    let mut strings = BTreeMap::new();
+    if let Value::Object(fields) = meta {
+        for (key, value) in fields {
+            if let Value::String(text) = value {
+                strings.insert(key, text);
+            }
+        }
+    }
+    strings
 }
 
 #[cfg(test)]

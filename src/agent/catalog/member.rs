@@ -1,4 +1,7 @@
-//! A member in the form in which the copy keeps it.
+//! A member of a group, in the compact form in which the agent's copy of the registry keeps it.
+//!
+//! A member is an address with metadata. It usually stands for one [`Instance`] of a service, but
+//! for several if an agent has registered several service ids with the same name, address and port.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -41,7 +44,9 @@ pub(crate) struct AgentNode {
 #[derive(Clone, Debug)]
 pub(crate) struct InstanceSummary {
     pub tags: TagSet,
+    /// The address of a dual-stack instance in the other IP version.
     pub second_ip: Option<IpAddr>,
+    /// The weight in SRV records.
     pub weight: u16,
 }
 
@@ -58,8 +63,9 @@ impl CatalogMember {
 
         // All instances of a member have the same address and node.
         let Instance { service, member, host, port, details, .. } = instances.into_iter().next()?;
-        let node =
-            details.map(|it| Box::new(AgentNode { name: it.node, address: it.node_address }));
+        let node = details.map(|details| {
+            Box::new(AgentNode { name: details.node, address: details.node_address })
+        });
         Some(Self { service, member, host, port, node, meta: meta.clone(), summaries })
     }
 

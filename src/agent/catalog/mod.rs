@@ -1,21 +1,30 @@
 //! The catalog: the agent's local copy of the registry (protocol G1). DNS and Consul's catalog
-//! endpoints are served from it.
+//! endpoints are served from the copy, so that discovery keeps working while no server is
+//! reachable.
+//!
+//! One task follows the registry with a watch, and writes the copy. Queries read the copy. A *full*
+//! copy has all services, and an *on-demand* copy loads a service when a query first needs it
+//! (protocol G8).
 //!
 //! - [`host`], [`details`], [`instance`]: a member as an instance of a service
 //! - [`tags`], [`member`]: the compact form in which the copy keeps a member
-//! - [`demand`]: the part of the registry that is copied
+//! - [`scope`], [`demand`]: the part of the registry that may be copied, and the part that is
 //! - [`state`]: the copy, and the rules for when it may report an entry as absent
-//! - [`mod@follow`]: the watch that keeps the copy up to date
+//! - [`filter`], [`mod@follow`]: the watch that keeps the copy up to date
 //! - [`group_list`]: the names of the groups that are not copied
+//! - [`consistent`]: a temporary copy for one consistent query
 //! - this file: sharing the copy between tasks
 
+mod consistent;
 mod demand;
 mod details;
+mod filter;
 mod follow;
 mod group_list;
 mod host;
 mod instance;
 mod member;
+mod scope;
 mod state;
 mod tags;
 
@@ -26,14 +35,15 @@ use quorate_api::{Group, Name};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::demand::Need;
+pub(crate) use self::consistent::read_groups;
 pub use self::demand::{CatalogMode, InvalidCatalogMode};
 use self::demand::{Demand, Subscription};
+pub(crate) use self::demand::{Followed, Need};
 pub(crate) use self::details::{
     CheckSummary, InstanceDetails, SharedMember, TaggedAddress, Weights,
 };
 pub use self::follow::FRESHNESS;
-pub(crate) use self::follow::{Followed, follow, read_groups};
+pub(crate) use self::follow::follow;
 pub use self::host::{Host, InvalidHost};
 pub(crate) use self::instance::Instance;
 pub(crate) use self::member::CatalogMember;
@@ -66,10 +76,15 @@ impl Catalogs {
 }
 
 /// The copy, with channels for waiting on its changes.
+///
+/// Every write goes through [`Catalog::change`], so a reader that waits for a service misses no
+/// change. The lock is never held across an await point.
 #[derive(Debug)]
 pub(crate) struct Catalog {
     state: RwLock<CatalogState>,
+    /// The latest [`CatalogState::index`], for blocking queries of services.
     index: watch::Sender<u64>,
+    /// The names that the watch has reported as changed, for blocking queries of keys.
     names: broadcast::Sender<Name>,
     /// Signals a change of the demand, or of whether the copy is current.
     progress: watch::Sender<()>,
@@ -87,6 +102,7 @@ impl PendingLoad {
 }
 
 impl Catalog {
+    /// Creates an incomplete copy, which serves nothing until [`follow()`] has filled it.
     pub fn new(mode: CatalogMode, followed: Followed) -> Self {
         let is_full = mode == CatalogMode::Full;
         // A copy has nothing to load of a kind of entry that it does not follow.
@@ -95,6 +111,7 @@ impl Catalog {
             has_names: is_full || followed == Followed::Groups,
             ..Subscription::default()
         };
+
         let state = RwLock::new(CatalogState::new(first));
         let index = watch::Sender::new(0);
         let names = broadcast::Sender::new(NAME_CHANGES_MAX);
@@ -122,12 +139,16 @@ impl Catalog {
         if self.read().demand.is_loaded(need) {
             return None;
         }
+
+        // Wake the tasks that load and look up, if the query has given them new work.
         let now = Instant::now();
         if self.change(|state| state.request(need, now)) {
             self.progress.send_replace(());
         }
+
+        // Subscribe before the check, so that a load that finishes in between is not missed.
         let load = PendingLoad(self.progress.subscribe());
-        self.read().is_loading(need, now).then_some(load)
+        if self.read().is_loading(need, now) { Some(load) } else { None }
     }
 
     /// Requests a part, and waits for a bounded time while it is being loaded.
@@ -157,8 +178,8 @@ impl Catalog {
         }
     }
 
-    /// Waits until `find` returns something. It may depend on the demand, and on whether the copy
-    /// is current.
+    /// Waits until `find` returns a value. `find` is called again only after a signal of
+    /// `progress`, so it may depend only on the demand and on whether the copy is current.
     async fn wait_for<T>(&self, find: impl Fn(&CatalogState) -> Option<T>) -> T {
         let mut progress = self.progress.subscribe();
         loop {
@@ -169,6 +190,7 @@ impl Catalog {
         }
     }
 
+    /// Changes the demand, and wakes the tasks and queries that depend on it.
     fn change_demand(&self, change: impl FnOnce(&mut Demand)) {
         self.change(|state| change(&mut state.demand));
         self.progress.send_replace(());
@@ -180,6 +202,7 @@ impl Catalog {
         let result = change(&mut state);
         let index = state.index();
         drop(state);
+
         self.index.send_if_modified(|last| std::mem::replace(last, index) != index);
         result
     }

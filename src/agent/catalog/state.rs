@@ -1,4 +1,17 @@
-//! The data of the catalog. This module does no I/O.
+//! The data of the catalog, and the rules for serving it (protocol G1). This module does no I/O.
+//!
+//! A stale list of members is still useful, but a wrong "this service does not exist" takes a
+//! running service away. So the copy needs more evidence to deny an entry than to list it:
+//!
+//! - The copy is *complete* once it has received a whole state from a trustworthy server, which is
+//!   a server that is sure (`ap`) or reaches a majority (`cp`). From then on it lists its entries,
+//!   even during an outage.
+//! - The copy is *current* while its watch keeps up with such a server. Only then does it report an
+//!   entry as absent. Otherwise a query without a match fails with [`Uncertain`].
+//!
+//! A *service* is a group whose members are addresses. Queries ignore case but group names do not,
+//! so one service name can have several *spellings*, such as `web` and `Web`. An *index* is
+//! Consul's version number of a result: a blocking query waits until the index changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,8 +20,9 @@ use quorate_api::{Entry, Group, Holder, Member, Meta, Name, Token};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
-use super::host::Host;
+use super::host::OwnerAddress;
 use super::member::CatalogMember;
+use super::scope::Scope;
 use crate::index::next_index;
 
 /// The services and the owners that are addresses, as far as the agent knows them.
@@ -24,22 +38,28 @@ use crate::index::next_index;
 #[derive(Debug)]
 pub(crate) struct CatalogState {
     services: BTreeMap<Group, Service>,
+    /// The number of instances in `services`. One member can stand for several instances.
     instance_count: usize,
     /// The groups in `services`, by their names in lower case.
     spellings: BTreeMap<String, Spellings>,
     /// The members in `services`, by each of their [`machine_keys`].
     machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
-    owners: BTreeMap<Name, (Host, Option<u16>)>,
+    /// The names whose owners are addresses.
+    owners: BTreeMap<Name, OwnerAddress>,
     /// The index of the last change of any service.
     index: u64,
     /// The index at which a service last became empty. All absent services report this index.
     absent_index: u64,
+    /// True once a trustworthy server has sent a whole state. It is never reset.
     is_complete: bool,
     /// The reason why the copy is not current, if it is not.
     stale_reason: Option<StaleReason>,
+    /// The parts of the registry that are wanted and loaded.
     pub(super) demand: Demand,
+    /// The keys that the watch could show when the copy was last confirmed.
     scope: Scope,
-    /// All scopes that the copy has had since the agent started.
+    /// All scopes that the copy has had since the agent started. Clients may still use an address
+    /// that was served under an earlier scope.
     past_scopes: BTreeSet<Scope>,
 }
 
@@ -60,43 +80,8 @@ struct Spellings {
     index: u64,
 }
 
-/// The keys that a watch covers: those that have a watched prefix, and are readable.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Scope {
-    pub watched: Vec<String>,
-    pub readable: Vec<String>,
-    pub readable_exact: Vec<String>,
-    pub readable_groups: Vec<String>,
-}
-
 /// [`Scope::may_read_service`] or [`Scope::may_read_name`].
 type ReadCheck = fn(&Scope, &str) -> bool;
-
-impl Scope {
-    pub fn contains_group(&self, group: &str) -> bool {
-        let covers = |prefix: &String| group.starts_with(prefix);
-        let mut prefixes = self.readable.iter().chain(&self.readable_groups);
-        self.watched.iter().any(covers)
-            && (prefixes.any(covers) || self.readable_exact.iter().any(|it| it == group))
-    }
-
-    /// Returns whether any spelling of a name is readable.
-    fn may_read_name(&self, name: &str) -> bool {
-        covers_any_spelling(&self.readable, name)
-            || self.readable_exact.iter().any(|exact| exact.eq_ignore_ascii_case(name))
-    }
-
-    fn may_read_service(&self, service: &str) -> bool {
-        self.may_read_name(service) || covers_any_spelling(&self.readable_groups, service)
-    }
-}
-
-/// Ignores case, because DNS asks for `orders` when the group is `Orders`.
-fn covers_any_spelling(prefixes: &[String], key: &str) -> bool {
-    prefixes.iter().any(|prefix| {
-        key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-    })
-}
 
 /// The reason why the copy is not current.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -105,6 +90,7 @@ pub(super) enum StaleReason {
     Reloading,
     #[error("changes arrive more than 4 s late, because the network, server or agent is slow")]
     Behind,
+    /// A problem that may last, such as an outage. Queries do not wait for loads during a fault.
     #[error("{0}")]
     Fault(String),
 }
@@ -132,7 +118,9 @@ pub(crate) enum Uncertain {
     NoLongerReadable(String),
 }
 
+/// The status of the copy.
 impl CatalogState {
+    /// Creates an incomplete copy that begins by loading the part `first`.
     pub(super) fn new(first: Subscription) -> Self {
         let index = next_index(0);
         Self {
@@ -156,10 +144,12 @@ impl CatalogState {
         self.index
     }
 
+    /// Returns the index of one service, whether or not the service exists.
     pub fn index_of(&self, service: &str) -> u64 {
-        self.spellings
-            .get(&service.to_ascii_lowercase())
-            .map_or(self.absent_index, |spellings| spellings.index)
+        match self.spellings.get(&service.to_ascii_lowercase()) {
+            Some(spellings) => spellings.index,
+            None => self.absent_index,
+        }
     }
 
     pub fn is_current(&self) -> bool {
@@ -168,43 +158,22 @@ impl CatalogState {
 
     /// Returns the prefixes of the copy, unless a fault keeps it from following the registry.
     pub(super) fn followed_prefixes(&self) -> Option<Vec<String>> {
-        (self.is_complete && !self.has_fault()).then(|| self.scope.watched.clone())
+        if self.is_complete && !self.has_fault() { Some(self.scope.watched.clone()) } else { None }
     }
 
     pub(super) fn has_fault(&self) -> bool {
         matches!(self.stale_reason, Some(StaleReason::Fault(_)))
     }
 
-    /// Explains why something has not been loaded.
-    fn load_obstacle(&self) -> String {
-        let reason = self.stale_reason.as_ref();
-        reason.map_or("it is waiting for a server, so try again".to_owned(), ToString::to_string)
-    }
-
-    pub fn check_complete(&self) -> Result<(), Uncertain> {
-        if self.is_complete && self.demand.knows_groups() {
-            return Ok(());
-        }
-        Err(Uncertain::Incomplete(self.load_obstacle()))
-    }
-
-    /// Returns whether the registry has, or may have, this part although the copy lacks it.
-    fn lacks(&self, need: Need) -> bool {
-        !self.demand.is_loaded(need)
-            && match need {
-                Need::Service(service) => self.demand.is_listed(service),
-                Need::AllServices | Need::Names => true,
-            }
-    }
-
-    fn check_loaded(&self, need: Need) -> Result<(), Uncertain> {
-        if self.lacks(need) { Err(Uncertain::NotLoaded(self.load_obstacle())) } else { Ok(()) }
-    }
-
     /// Returns whether a query will soon get a better result than now.
     pub(super) fn is_loading(&self, need: Need, now: Instant) -> bool {
-        let awaits_lookup = matches!(need, Need::Service(it) if self.demand.awaits_lookup(it, now));
-        !self.has_fault() && (self.lacks(need) || awaits_lookup)
+        if self.has_fault() {
+            return false;
+        }
+        match need {
+            Need::Service(service) => self.lacks(need) || self.demand.awaits_lookup(service, now),
+            Need::AllServices | Need::Names => self.lacks(need),
+        }
     }
 
     /// Returns the numbers of services and of instances.
@@ -216,7 +185,10 @@ impl CatalogState {
     pub(super) fn knows_services(&self) -> bool {
         !self.services.is_empty() || self.demand.lists_any()
     }
+}
 
+/// Queries.
+impl CatalogState {
     /// Returns all members, in the order of their services.
     pub fn all_members(&self) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
@@ -234,8 +206,13 @@ impl CatalogState {
         tags: &[&str],
     ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
-        let all = self.find(service).into_iter().flat_map(|service| service.members.values());
-        let found = all.filter(|member| member.has_tags(tags)).collect::<Vec<_>>();
+
+        let mut found = Vec::new();
+        if let Some(service) = self.find(service) {
+            found.extend(service.members.values().filter(|member| member.has_tags(tags)));
+        }
+
+        // An empty result denies that such instances exist, which needs more evidence.
         if found.is_empty() {
             self.check_loaded(Need::Service(service))?;
             self.check_absent(service, Scope::may_read_service)?;
@@ -249,10 +226,11 @@ impl CatalogState {
         group: &Group,
         member: &Member,
     ) -> Result<Option<&CatalogMember>, Uncertain> {
-        match self.services.get(group).and_then(|service| service.members.get(member)) {
-            None => self.check_absent(group.as_str(), Scope::may_read_service).map(|()| None),
-            Some(found) => Ok(Some(found)),
+        let found = self.services.get(group).and_then(|service| service.members.get(member));
+        if found.is_none() {
+            self.check_absent(group.as_str(), Scope::may_read_service)?;
         }
+        Ok(found.map(Arc::as_ref))
     }
 
     /// Returns whether the agent shows this group to all its clients.
@@ -269,10 +247,15 @@ impl CatalogState {
         {
             return Some(exact);
         }
+
         let lower = service.to_ascii_lowercase();
-        let groups = self.spellings.get(&lower)?.groups.iter();
-        let groups = groups.filter(|(group, _)| loaded.has_group(group.as_str()));
-        let (group, _) = groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
+        let spellings = &self.spellings.get(&lower)?.groups;
+        let candidates = spellings.iter().filter(|(group, _)| loaded.has_group(group.as_str()));
+        let (group, _) = candidates.min_by_key(|(group, lowest_token)| {
+            // `false` sorts first.
+            let has_upper_case = group.as_str() != lower;
+            (has_upper_case, **lowest_token)
+        })?;
         self.services.get(group)
     }
 
@@ -286,17 +269,49 @@ impl CatalogState {
     }
 
     /// Returns the owner of a name, if it is an address.
-    pub fn owner(&self, name: &str) -> Result<Option<(&Host, Option<u16>)>, Uncertain> {
+    pub fn owner(&self, name: &str) -> Result<Option<&OwnerAddress>, Uncertain> {
         self.check_complete()?;
         self.check_loaded(Need::Names)?;
-        match self.owners.get(name) {
-            Some((host, port)) => Ok(Some((host, *port))),
-            None => self.check_absent(name, Scope::may_read_name).map(|()| None),
+
+        let owner = self.owners.get(name);
+        if owner.is_none() {
+            self.check_absent(name, Scope::may_read_name)?;
+        }
+        Ok(owner)
+    }
+}
+
+/// The evidence that a result needs.
+impl CatalogState {
+    /// Fails unless the copy may serve any query. An on-demand copy also needs the list of groups.
+    pub fn check_complete(&self) -> Result<(), Uncertain> {
+        if self.is_complete && self.demand.knows_groups() {
+            return Ok(());
+        }
+        Err(Uncertain::Incomplete(self.load_obstacle()))
+    }
+
+    fn check_loaded(&self, need: Need) -> Result<(), Uncertain> {
+        if self.lacks(need) { Err(Uncertain::NotLoaded(self.load_obstacle())) } else { Ok(()) }
+    }
+
+    /// Returns whether the registry has, or may have, this part although the copy lacks it.
+    fn lacks(&self, need: Need) -> bool {
+        if self.demand.is_loaded(need) {
+            return false;
+        }
+        match need {
+            Need::Service(service) => self.demand.is_listed(service),
+            Need::AllServices | Need::Names => true,
         }
     }
 
-    fn check_current(&self) -> Result<(), Uncertain> {
-        self.stale_reason.as_ref().map_or(Ok(()), |it| Err(Uncertain::OutOfDate(it.to_string())))
+    /// Explains why something has not been loaded.
+    fn load_obstacle(&self) -> String {
+        match &self.stale_reason {
+            Some(reason) => reason.to_string(),
+            None => "it is waiting for a server, so try again".to_owned(),
+        }
     }
 
     /// Fails unless the key's absence from the copy proves its absence from the registry.
@@ -305,17 +320,25 @@ impl CatalogState {
         self.check_current()
     }
 
+    fn check_current(&self) -> Result<(), Uncertain> {
+        match &self.stale_reason {
+            Some(reason) => Err(Uncertain::OutOfDate(reason.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless the watch would show the key if the registry had it.
     fn check_scope(&self, key: &str, may_read: ReadCheck) -> Result<(), Uncertain> {
-        if !covers_any_spelling(&self.scope.watched, key) {
+        if !self.scope.watches_any_spelling(key) {
             return Err(Uncertain::NotWatched(key.to_owned()));
         }
-        if !may_read(&self.scope, key) {
-            if self.past_scopes.iter().any(|scope| may_read(scope, key)) {
-                return Err(Uncertain::NoLongerReadable(key.to_owned()));
-            }
-            return Err(Uncertain::NotReadable(key.to_owned()));
+        if may_read(&self.scope, key) {
+            return Ok(());
         }
-        Ok(())
+        if self.past_scopes.iter().any(|scope| may_read(scope, key)) {
+            return Err(Uncertain::NoLongerReadable(key.to_owned()));
+        }
+        Err(Uncertain::NotReadable(key.to_owned()))
     }
 }
 
@@ -323,18 +346,23 @@ impl CatalogState {
 impl CatalogState {
     /// Records what a query needs. Returns whether there is something new to load or to look up.
     pub(super) fn request(&mut self, need: Need, now: Instant) -> bool {
-        match need {
-            _ if self.demand.is_wanted(need) => false,
-            Need::Service(service) if !self.demand.is_listed(service) => {
-                let can_look_up =
-                    !self.has_fault() && self.check_scope(service, Scope::may_read_service).is_ok();
-                can_look_up && self.demand.begin_lookup(service, now)
-            }
-            Need::Service(_) | Need::AllServices | Need::Names => {
-                self.demand.want(need);
-                true
-            }
+        if self.demand.is_wanted(need) {
+            return false;
         }
+
+        // Clients can make up any number of names, so a service that is missing from the list of
+        // groups is loaded only after a server has confirmed that it exists.
+        if let Need::Service(service) = need
+            && !self.demand.is_listed(service)
+        {
+            if self.has_fault() || self.check_scope(service, Scope::may_read_service).is_err() {
+                return false;
+            }
+            return self.demand.begin_lookup(service, now);
+        }
+
+        self.demand.want(need);
+        true
     }
 
     /// Marks the copy as complete within this scope.
@@ -351,11 +379,12 @@ impl CatalogState {
         self.stale_reason = reason;
     }
 
-    /// Adds or replaces an entry.
+    /// Adds or replaces an entry. An entry that is not an address only removes its previous
+    /// version.
     pub(super) fn insert(&mut self, entry: &Entry) {
         match &entry.holder {
             Holder::Owner(name, owner) => {
-                match Host::of_owner(owner.as_str()) {
+                match OwnerAddress::parse(owner.as_str()) {
                     Some(address) => self.owners.insert(name.clone(), address),
                     None => self.owners.remove(name),
                 };
@@ -375,7 +404,7 @@ impl CatalogState {
             if old.is_described_by(&new.meta) {
                 return;
             }
-            self.unindex(&old);
+            self.remove_derived(&old);
         }
 
         self.instance_count += new.summaries().len();
@@ -383,13 +412,11 @@ impl CatalogState {
             self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
         }
 
+        // Raise the index of the service, and of the list of all services.
         self.index = next_index(self.index);
         let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
-        spellings
-            .groups
-            .entry(group.clone())
-            .and_modify(|lowest| *lowest = token.min(*lowest))
-            .or_insert(token);
+        let lowest_token = spellings.groups.entry(group.clone()).or_insert(token);
+        *lowest_token = token.min(*lowest_token);
         spellings.index = self.index;
     }
 
@@ -408,6 +435,9 @@ impl CatalogState {
         let lower = group.as_str().to_ascii_lowercase();
         let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");
         spellings.index = self.index;
+
+        // Forget a service without members. Its index must not go back, so the shared index of
+        // absent services takes over.
         if service.members.is_empty() {
             self.services.remove(group);
             spellings.groups.remove(group);
@@ -416,11 +446,12 @@ impl CatalogState {
             self.spellings.remove(&lower);
             self.absent_index = self.index;
         }
-        self.unindex(&removed);
+
+        self.remove_derived(&removed);
     }
 
-    /// Takes a member that was removed out of the count and out of `machines`.
-    fn unindex(&mut self, removed: &CatalogMember) {
+    /// Subtracts a member that was removed or replaced from `instance_count` and `machines`.
+    fn remove_derived(&mut self, removed: &CatalogMember) {
         self.instance_count -= removed.summaries().len();
         for key in machine_keys(removed) {
             let Some(members) = self.machines.get_mut(&key) else { continue };
@@ -437,7 +468,9 @@ impl CatalogState {
         let mut members = BTreeSet::new();
         for entry in entries {
             match &entry.holder {
-                Holder::Owner(name, _) => _ = names.insert(name),
+                Holder::Owner(name, _) => {
+                    names.insert(name);
+                }
                 Holder::Member(group, member) => {
                     members.insert((group, member));
                     self.share_meta(group, member, &entry.meta);
@@ -446,19 +479,24 @@ impl CatalogState {
         }
 
         self.owners.retain(|name, _| names.contains(name));
-        let all = self
-            .services
-            .iter()
-            .flat_map(|(group, service)| service.members.keys().map(move |it| (group, it)));
-        let gone = all.filter(|key| !members.contains(key));
-        let gone = gone
-            .map(|(group, member)| Holder::Member(group.clone(), member.clone()))
-            .collect::<Vec<_>>();
-        gone.iter().for_each(|holder| self.remove(holder));
+
+        // Members are removed one by one, which keeps the indexes and the count correct.
+        let mut gone = Vec::new();
+        for (group, service) in &self.services {
+            for member in service.members.keys() {
+                if !members.contains(&(group, member)) {
+                    gone.push((group.clone(), member.clone()));
+                }
+            }
+        }
+        for (group, member) in gone {
+            self.remove_member(&group, &member);
+        }
     }
 
-    /// Makes a member use the watch's allocation of its metadata. A watch that has read its state
-    /// again has new allocations, and reports only the entries that have changed.
+    /// Makes a member share the watch's allocation of its metadata, so that the text is not in
+    /// memory twice. A watch that has read its state again has new allocations, but reports only
+    /// the entries that have changed.
     fn share_meta(&mut self, group: &Group, member: &Member, meta: &Meta) {
         if let Some(service) = self.services.get_mut(group)
             && let Some(known) = service.members.get_mut(member)

@@ -1,4 +1,6 @@
-//! The tags of an instance, in the form in which the copy keeps them.
+//! The tags of an instance, packed so that the agent's copy of the registry stays small.
+//!
+//! The tags `v2`, `blue` and `v2` are kept as the text `bluev2` with the end offsets 4 and 6.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -19,13 +21,14 @@ impl TagSet {
         sorted.sort_unstable();
         sorted.dedup();
 
+        let mut ends = Vec::with_capacity(sorted.len());
         let mut end = 0;
-        let ends = sorted.iter().map(|tag| {
+        for tag in &sorted {
             end += tag.len();
             debug_assert!(end <= usize::from(u16::MAX), "metadata has at most 16 KiB, not {end}");
-            end as u16
-        });
-        Self { ends: ends.collect(), text: sorted.concat().into() }
+            ends.push(end as u16);
+        }
+        Self { text: sorted.concat().into(), ends: ends.into() }
     }
 
     /// Returns whether the set has all these tags. Tags are case-insensitive, as in Consul.
@@ -37,18 +40,30 @@ impl TagSet {
     /// collecting their tags, of which one service can have millions.
     pub fn union<'a>(sets: impl Iterator<Item = &'a Self>) -> impl Iterator<Item = &'a str> {
         let mut rests = Vec::from_iter(sets.filter(|set| !set.ends.is_empty()).map(Self::iter));
-        let firsts = rests.iter_mut().enumerate();
-        let mut heads = BinaryHeap::from_iter(
-            firsts.filter_map(|(index, rest)| Some(Reverse((rest.next()?, index)))),
-        );
 
+        // A min-heap has the next tag of each set, with the position of that set in `rests`.
+        let mut heads = BinaryHeap::with_capacity(rests.len());
+        for (position, rest) in rests.iter_mut().enumerate() {
+            if let Some(tag) = rest.next() {
+                heads.push(Reverse((tag, position)));
+            }
+        }
+
+        // Take the smallest tag, and refill the heap from its set. Equal tags leave the heap one
+        // after another, so comparing with the previous tag removes all duplicates.
         let mut previous = None;
-        let merged = std::iter::from_fn(move || {
-            let Reverse((tag, index)) = heads.pop()?;
-            heads.extend(rests[index].next().map(|next| Reverse((next, index))));
-            Some(tag)
-        });
-        merged.filter(move |tag| previous.replace(*tag) != Some(*tag))
+        std::iter::from_fn(move || {
+            while let Some(Reverse((tag, position))) = heads.pop() {
+                if let Some(next) = rests[position].next() {
+                    heads.push(Reverse((next, position)));
+                }
+                if previous != Some(tag) {
+                    previous = Some(tag);
+                    return Some(tag);
+                }
+            }
+            None
+        })
     }
 
     fn iter(&self) -> impl Iterator<Item = &str> {

@@ -1,4 +1,8 @@
-//! Fits a response into the length that its client accepts.
+//! Fits a DNS response into the length that its client accepts.
+//!
+//! A large service has more records than fit into a datagram. The standard solution is to send a
+//! subset with the truncation flag, so that the client retries over TCP. Some common clients do not
+//! retry, so [`fit`] chooses the subset and the flag that do them the least harm.
 
 use hickory_proto::op::{Header, Message};
 use hickory_proto::rr::RecordType;
@@ -11,50 +15,66 @@ pub(super) const PLAIN_LEN_MAX: u16 = 512;
 const TRUNCATION_BYTE: usize = 2;
 const TRUNCATION_BIT: u8 = 0b10;
 
-/// Encodes a response in at most `limit` bytes. The records are shuffled, because most programs use
-/// the first one.
+/// A response with as many records as fit.
+struct Encoded {
+    bytes: Vec<u8>,
+    /// True if records were left out. The header then has the truncation flag.
+    is_truncated: bool,
+}
+
+/// Encodes a response in at most `limit` bytes. Returns `None` if it cannot be encoded at all.
 pub(super) fn fit(mut response: Message, limit: u16) -> Option<Vec<u8>> {
+    // Shuffling spreads the load, because most programs use the first record.
     let in_order = response.answers.clone();
     response.answers.shuffle(&mut rand::rng());
-    if let (bytes, true) = encode(&response, limit)? {
-        return Some(bytes);
+    let encoded = encode(&response, limit)?;
+    if !encoded.is_truncated {
+        return Some(encoded.bytes);
     }
 
     // A resolver can query for additional records itself, so omitting them is not truncation (RFC
     // 2181, section 9).
     response.additionals.clear();
-    let (bytes, is_whole) = encode(&response, limit)?;
-    if is_whole {
-        return Some(bytes);
+    let encoded = encode(&response, limit)?;
+    if !encoded.is_truncated {
+        return Some(encoded.bytes);
     }
+
+    // A client with EDNS or TCP gets a stable subset. HAProxy does not retry over TCP, and would
+    // add and drop servers if the subset varied.
     if response.edns.is_some() || limit > PLAIN_LEN_MAX {
-        // HAProxy does not retry over TCP, and would add and drop servers if the subset varied.
         response.answers = in_order;
-        return Some(encode(&response, limit)?.0);
+        return Some(encode(&response, limit)?.bytes);
     }
-    if !in_order
+
+    // Without EDNS, only addresses get special treatment.
+    let has_addresses = in_order
         .iter()
-        .any(|record| matches!(record.record_type(), RecordType::A | RecordType::AAAA))
-    {
-        return Some(bytes);
+        .any(|record| matches!(record.record_type(), RecordType::A | RecordType::AAAA));
+    if !has_addresses {
+        return Some(encoded.bytes);
     }
 
     // dnsmasq drops all records of a truncated response, and musl 1.2.3 cannot retry over TCP. So
-    // the subset is sent as if it were whole, and no cache may pass it on to a load balancer.
-    response.answers.iter_mut().for_each(|record| record.ttl = 0);
-    let (mut bytes, _) = encode(&response, limit)?;
+    // the subset is sent as if it were whole. A TTL of 0 keeps caches from passing it on to a load
+    // balancer.
+    for record in &mut response.answers {
+        record.ttl = 0;
+    }
+    let mut bytes = encode(&response, limit)?.bytes;
     bytes[TRUNCATION_BYTE] &= !TRUNCATION_BIT;
     Some(bytes)
 }
 
-/// Encodes as many records as fit. Also returns whether all of them did.
-fn encode(response: &Message, limit: u16) -> Option<(Vec<u8>, bool)> {
-    let mut bytes = Vec::with_capacity(512);
+fn encode(response: &Message, limit: u16) -> Option<Encoded> {
+    let mut bytes = Vec::with_capacity(PLAIN_LEN_MAX.into());
     let mut encoder = BinEncoder::new(&mut bytes);
     encoder.set_max_size(limit);
     response.emit(&mut encoder).ok()?;
-    let is_whole = !Header::read(&mut BinDecoder::new(&bytes)).ok()?.metadata.truncation;
-    Some((bytes, is_whole))
+
+    // The encoder reports omitted records only in the header that it has written.
+    let header = Header::read(&mut BinDecoder::new(&bytes)).ok()?;
+    Some(Encoded { bytes, is_truncated: header.metadata.truncation })
 }
 
 #[cfg(test)]

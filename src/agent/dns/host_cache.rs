@@ -1,4 +1,13 @@
 //! The addresses of members that have host names, which are resolved in the background.
+//!
+//! An address query for a service needs the IP addresses of members such as `db1.example.com:5432`.
+//! The machine's resolver can take seconds, so a query only reads this cache:
+//!
+//! 1. The query reads each host through its own [`HostReader`], which returns the latest result,
+//!    and notes the hosts whose result is missing or old.
+//! 2. [`HostReader::start_lookups`] starts a few workers, which resolve those hosts on threads.
+//! 3. If a result was missing or very old, the query may wait for the [`PendingLookups`], and then
+//!    begins again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,20 +23,22 @@ use crate::catalog::Host;
 const REFRESH_AGE: Duration = Duration::from_secs(5);
 /// The age at which a result may be evicted, and at which queries wait for its refresh.
 const STALE_AGE: Duration = Duration::from_secs(30);
+/// Maximum number of hosts in the cache.
 const HOSTS_MAX: usize = 4_096;
 const ADDRESSES_PER_HOST_MAX: usize = 32;
-/// One query gets a quarter of the cache, so that one group cannot starve the others.
+/// Maximum number of hosts that one query reads, so that one group cannot starve the others.
 const HOSTS_PER_QUERY_MAX: usize = HOSTS_MAX / 4;
+/// Maximum number of concurrent lookups, each of which blocks a thread.
 const THREADS_MAX: usize = 160;
-/// Each query gets one thread, and takes any others from this pool, so that a DNS zone that hangs
-/// cannot use up all threads.
+/// The size of the pool from which queries take all workers but their first, so that a DNS zone
+/// that hangs cannot use up all threads.
 const EXTRA_THREADS_MAX: usize = 32;
 const THREADS_PER_QUERY_MAX: usize = 8;
 
 /// The latest results for host names.
 ///
 /// Invariants:
-/// - Host names come from the copy and never from a query, so the agent is not an open resolver.
+/// - Host names come from the catalog and never from a query, so the agent is not an open resolver.
 /// - A host has at most one lookup in progress, so a query that loops back starts no further one.
 /// - A failed lookup keeps the previous addresses, so a DNS outage does not remove members.
 #[derive(Debug)]
@@ -35,13 +46,17 @@ pub(super) struct HostCache {
     hosts: Mutex<HashMap<String, CachedHost>>,
     threads: Semaphore,
     extra_threads: Semaphore,
+    /// The agent's own domain, whose names are not resolved here.
     domain: String,
 }
 
 #[derive(Debug, Default)]
 struct CachedHost {
+    /// IP addresses, or the name in the agent's domain for which the host is an alias.
     addresses: Vec<Host>,
+    /// The time at which the last lookup ended, even if it failed.
     looked_up: Option<Instant>,
+    /// Present while the host is queued or being resolved.
     pending: Option<PendingLookups>,
 }
 
@@ -56,20 +71,33 @@ pub(super) struct PendingLookups {
 /// One query's view of the cache.
 pub(super) struct HostReader<'a> {
     cache: &'a Arc<HostCache>,
+    /// The number of hosts that the query has asked for.
     reads: usize,
-    /// The hosts that have no recent result.
+    /// The hosts that have no recent result, and no lookup in progress.
     due: Vec<String>,
     /// The hosts whose result is missing or stale.
     awaited: Vec<String>,
 }
 
+/// The hosts that the workers of one query still have to resolve.
+struct LookupQueue {
+    hosts: Mutex<Vec<String>>,
+    /// Is dropped when the last worker ends, which closes [`PendingLookups::finished`].
+    _running: watch::Sender<()>,
+}
+
+impl LookupQueue {
+    fn pop(&self) -> Option<String> {
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).pop()
+    }
+}
+
 impl HostCache {
     pub fn new(domain: String) -> Arc<Self> {
-        let extra_threads = Semaphore::new(EXTRA_THREADS_MAX);
         Arc::new(Self {
             hosts: Mutex::default(),
             threads: Semaphore::new(THREADS_MAX),
-            extra_threads,
+            extra_threads: Semaphore::new(EXTRA_THREADS_MAX),
             domain,
         })
     }
@@ -82,35 +110,18 @@ impl HostCache {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn drain(
-        self: Arc<Self>,
-        queue: Arc<Mutex<Vec<String>>>,
-        is_extra: bool,
-        _running: watch::Sender<()>,
-    ) {
-        let Ok(_permit) = is_extra.then(|| self.extra_threads.try_acquire()).transpose() else {
-            return;
-        };
-        let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        while let Some(host) = next() {
+    /// Resolves hosts until the queue is empty.
+    async fn run_worker(self: Arc<Self>, queue: Arc<LookupQueue>) {
+        while let Some(host) = queue.pop() {
             let result = self.resolve_on_thread(host.clone()).await;
-            if !result.as_ref().is_ok_and(|addresses| !addresses.is_empty()) {
-                let reason = result.as_ref().err().map_or("it has no address", String::as_str);
-                tracing::warn!(
-                    %host,
-                    reason,
-                    "cannot resolve a member's host: check its name and /etc/resolv.conf"
-                );
-            }
+            self.store(host, result);
+        }
+    }
 
-            let mut hosts = self.hosts();
-            let cached = hosts.entry(host).or_default();
-            if let Ok(mut addresses) = result {
-                addresses.sort();
-                cached.addresses = addresses.iter().take(ADDRESSES_PER_HOST_MAX).cloned().collect();
-            }
-            cached.looked_up = Some(Instant::now());
-            cached.pending = None;
+    /// Helps the first worker of a query, if the pool has a thread to spare.
+    async fn run_extra_worker(self: Arc<Self>, queue: Arc<LookupQueue>) {
+        if let Ok(_permit) = self.extra_threads.try_acquire() {
+            self.clone().run_worker(queue).await;
         }
     }
 
@@ -118,11 +129,40 @@ impl HostCache {
         let _permit = self.threads.acquire().await;
         let (sender, result) = oneshot::channel();
         let domain = self.domain.clone();
-        // The runtime would wait for a thread of its own pool before the agent could exit.
+
+        // With `spawn_blocking`, the runtime would wait for a hanging lookup before the agent could
+        // exit.
         thread::Builder::new()
             .spawn(move || sender.send(resolve(&host, &domain)))
             .map_err(|error| error.to_string())?;
         result.await.map_err(|error| error.to_string())?
+    }
+
+    /// Ends the lookup of a host. After an error, the host keeps its previous addresses.
+    fn store(&self, host: String, result: Result<Vec<Host>, String>) {
+        let failure = match &result {
+            Ok(addresses) if addresses.is_empty() => Some("it has no address"),
+            Ok(_) => None,
+            Err(error) => Some(error.as_str()),
+        };
+        if let Some(reason) = failure {
+            tracing::warn!(
+                %host,
+                reason,
+                "cannot resolve a member's host: check its name and /etc/resolv.conf"
+            );
+        }
+
+        let mut hosts = self.hosts();
+        let cached = hosts.entry(host).or_default();
+        debug_assert!(cached.pending.is_some(), "a host has lost its lookup in progress");
+        if let Ok(mut addresses) = result {
+            // Sorting makes each lookup keep the same subset.
+            addresses.sort();
+            cached.addresses = addresses.iter().take(ADDRESSES_PER_HOST_MAX).cloned().collect();
+        }
+        cached.looked_up = Some(Instant::now());
+        cached.pending = None;
     }
 }
 
@@ -139,12 +179,14 @@ impl PendingLookups {
 }
 
 impl HostReader<'_> {
-    /// Returns the latest result for a host name in lower case, and schedules its refresh if due.
+    /// Returns the latest result for a host name in lower case, and notes whether it needs a
+    /// lookup.
     pub fn get(&mut self, host: &str) -> Vec<Host> {
         self.reads += 1;
         if self.reads > HOSTS_PER_QUERY_MAX {
             return Vec::new();
         }
+
         let hosts = self.cache.hosts();
         let unknown = CachedHost::default();
         let cached = hosts.get(host).unwrap_or(&unknown);
@@ -158,31 +200,40 @@ impl HostReader<'_> {
     }
 
     /// Starts the lookups that are due. Returns the newest lookups that are worth waiting for.
-    pub fn finish(mut self) -> Option<PendingLookups> {
+    pub fn start_lookups(self) -> Option<PendingLookups> {
         if self.due.is_empty() && self.awaited.is_empty() {
             return None;
         }
         let mut hosts = self.cache.hosts();
-        if hosts.len() + self.due.iter().filter(|host| !hosts.contains_key(*host)).count()
-            > HOSTS_MAX
-        {
+
+        // Stale results are evicted only when their room is needed.
+        let new_hosts = self.due.iter().filter(|host| !hosts.contains_key(*host)).count();
+        if hosts.len() + new_hosts > HOSTS_MAX {
             hosts.retain(|_, cached| cached.pending.is_some() || !cached.is_older_than(STALE_AGE));
         }
 
+        // Claim the due hosts. Another query may have claimed some of them since `get`.
         let (running, finished) = watch::channel(());
         let lookups = PendingLookups { began: Instant::now(), finished };
-        self.due.retain(|host| {
-            let can_start =
-                hosts.get(host).map_or(hosts.len() < HOSTS_MAX, |cached| cached.pending.is_none());
+        let mut claimed = Vec::new();
+        for host in self.due {
+            let can_start = match hosts.get(&host) {
+                Some(cached) => cached.pending.is_none(),
+                None => hosts.len() < HOSTS_MAX,
+            };
             if can_start {
                 hosts.entry(host.clone()).or_default().pending = Some(lookups.clone());
+                claimed.push(host);
             }
-            can_start
-        });
-        let workers = self.due.len().min(THREADS_PER_QUERY_MAX);
-        let queue = Arc::new(Mutex::new(self.due));
-        for worker in 0..workers {
-            tokio::spawn(self.cache.clone().drain(queue.clone(), worker > 0, running.clone()));
+        }
+
+        let workers = claimed.len().min(THREADS_PER_QUERY_MAX);
+        let queue = Arc::new(LookupQueue { hosts: Mutex::new(claimed), _running: running });
+        if workers > 0 {
+            tokio::spawn(self.cache.clone().run_worker(queue.clone()));
+        }
+        for _ in 1..workers {
+            tokio::spawn(self.cache.clone().run_extra_worker(queue.clone()));
         }
 
         if self.reads > HOSTS_PER_QUERY_MAX || hosts.len() >= HOSTS_MAX {
@@ -190,11 +241,11 @@ impl HostReader<'_> {
                 "too many members have host names, so DNS may omit some: use IP addresses instead"
             );
         }
-        // A lookup that has finished since `get` counts too, because the query has missed it.
+
+        // A lookup that has finished since `get` counts too, because the query has missed its
+        // result. Our own lookups stand in for it, so that the query is tried again.
         let awaited = self.awaited.iter().filter_map(|host| hosts.get(host));
-        awaited
-            .map(|cached| cached.pending.as_ref().unwrap_or(&lookups))
-            .max_by_key(|it| it.began)
-            .cloned()
+        let pending = awaited.map(|cached| cached.pending.as_ref().unwrap_or(&lookups));
+        pending.max_by_key(|lookups| lookups.began).cloned()
     }
 }

@@ -1,10 +1,26 @@
-//! The meaning of a name in the agent's domain.
+//! The meaning of a name in the agent's domain, in Consul's naming scheme.
+//!
+//! A name is read from right to left: the domain, optional *qualifiers* such as the datacenter, a
+//! label for the *kind* of lookup, and the *subject*.
+//!
+//! ```text
+//! blue.web . service . dc1        . quorate
+//! subject    kind      qualifiers   domain
+//! ```
 
 use std::net::IpAddr;
 
 use data_encoding::HEXLOWER;
+use hickory_proto::rr::Name;
 
-/// The subject of a query. Each form may have the datacenter before the domain.
+/// The labels that select the kind of lookup: first the supported kinds, then those that only
+/// Consul has.
+const KINDS: [&str; 8] =
+    ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
+/// The labels that have only names below them when they stand alone.
+const PARENTS: [&str; 9] = ["service", "node", "name", "addr", "dc", "ap", "ns", "_tcp", "_udp"];
+
+/// The meaning of a query. Each form may have the datacenter before the domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Question {
     /// The domain itself.
@@ -34,44 +50,45 @@ impl Question {
         if name.is_empty() {
             return Self::Apex;
         }
+
         let local = strip_qualifiers(name, datacenter);
-        let (subject, kind) = last_label(local);
+        let (subject, kind) = split_last_label(local);
         match (subject, kind) {
-            (
-                "",
-                "" | "service" | "node" | "name" | "addr" | "dc" | "ap" | "ns" | "_tcp" | "_udp",
-            )
-            | ("_tcp" | "_udp", "service") => Self::Parent,
+            ("", "") => Self::Parent,
+            ("", _) if PARENTS.contains(&kind) => Self::Parent,
+            ("_tcp" | "_udp", "service") => Self::Parent,
             (_, "service") => Self::service(subject),
             (_, "node") => Self::Node(subject.to_owned()),
             (_, "name") => Self::Owner(subject.to_owned()),
             (_, "addr") => parse_address(subject).map_or(Self::Nothing, Self::Address),
+
+            // `_web._tcp`, without `.service`.
             _ if subject.starts_with('_') && kind.starts_with('_') => Self::service(local),
+
+            // A kind that only Consul has, or a kind that is followed by an unknown qualifier.
             _ if local.split('.').any(|label| KINDS.contains(&label)) => Self::Unsupported,
             _ => Self::Nothing,
         }
     }
 
+    /// Parses the subject of a service lookup.
     fn service(subject: &str) -> Self {
-        let (first, last) = last_label(subject);
-        // RFC 2782.
-        let (service, tag) = match subject.strip_prefix('_').and_then(|rest| rest.split_once("._"))
-        {
-            Some((service, "tcp" | "udp")) => (service, ""),
-            Some((service, tag)) => (service, tag),
-            None => (last, first),
+        let rfc_2782_form = subject.strip_prefix('_').and_then(|rest| rest.split_once("._"));
+        let (tag, service) = match rfc_2782_form {
+            Some((service, "tcp" | "udp")) => ("", service),
+            Some((service, tag)) => (tag, service),
+            None => split_last_label(subject),
         };
-        Self::Service {
-            service: service.to_owned(),
-            tag: (!tag.is_empty()).then(|| tag.to_owned()),
-        }
+
+        let tag = if tag.is_empty() { None } else { Some(tag.to_owned()) };
+        Self::Service { service: service.to_owned(), tag }
     }
 }
 
-/// The labels that select the kind of lookup: first the supported kinds, then those that only
-/// Consul has.
-const KINDS: [&str; 8] =
-    ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
+/// Converts text to a DNS name. Returns `None` if a label is empty, or the name is too long.
+pub(super) fn parse_name(text: &str) -> Option<Name> {
+    Name::from_labels(text.trim_end_matches('.').split('.').map(str::as_bytes)).ok()
+}
 
 /// Strips these trailing labels from a name. Returns `None` if the name does not end with them.
 pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
@@ -81,24 +98,39 @@ pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
 
 /// Removes the labels that name this datacenter, the default namespace and the default partition.
 fn strip_qualifiers<'a>(name: &'a str, datacenter: &str) -> &'a str {
-    let strip = |name| {
-        let qualifiers = [(datacenter, "dc"), ("default", "ap"), ("default", "ns")];
-        qualifiers
-            .into_iter()
-            .find_map(|(value, key)| strip_labels(strip_labels(name, key)?, value))
-    };
-    if let Some(local) = std::iter::successors(strip(name), |rest| strip(rest)).last() {
+    // The long form has any number of pairs, as in `web.service.default.ns.dc1.dc`.
+    if let Some(mut local) = strip_qualifier_pair(name, datacenter) {
+        while let Some(rest) = strip_qualifier_pair(local, datacenter) {
+            local = rest;
+        }
         return local;
     }
-    // A datacenter may itself be called `service`, for example.
-    let has_kind = |name: &str| KINDS.contains(&last_label(name).1);
-    strip_labels(name, datacenter)
-        .filter(|local| has_kind(local) || !has_kind(name))
-        .unwrap_or(name)
+
+    // The short form has only the datacenter, as in `web.service.dc1`. A datacenter may itself be
+    // called `service`, and `web.service` then has to keep its kind.
+    match strip_labels(name, datacenter) {
+        Some(local) if ends_with_kind(local) || !ends_with_kind(name) => local,
+        Some(_) | None => name,
+    }
+}
+
+/// Removes a final `DATACENTER.dc`, `default.ap` (the partition) or `default.ns` (the namespace).
+fn strip_qualifier_pair<'a>(name: &'a str, datacenter: &str) -> Option<&'a str> {
+    for (value, key) in [(datacenter, "dc"), ("default", "ap"), ("default", "ns")] {
+        if let Some(rest) = strip_labels(name, key) {
+            return strip_labels(rest, value);
+        }
+    }
+    None
+}
+
+fn ends_with_kind(name: &str) -> bool {
+    let (_, last) = split_last_label(name);
+    KINDS.contains(&last)
 }
 
 /// Splits a name before its last label.
-fn last_label(name: &str) -> (&str, &str) {
+fn split_last_label(name: &str) -> (&str, &str) {
     name.rsplit_once('.').unwrap_or(("", name))
 }
 
@@ -112,8 +144,11 @@ pub(super) fn address_label(ip: IpAddr) -> String {
 
 fn parse_address(label: &str) -> Option<IpAddr> {
     let bytes = HEXLOWER.decode(label.as_bytes()).ok()?;
-    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()
+    if let Ok(v4) = <[u8; 4]>::try_from(&bytes[..]) {
+        return Some(v4.into());
+    }
+    let v6 = <[u8; 16]>::try_from(&bytes[..]).ok()?;
+    Some(v6.into())
 }
 
 #[cfg(test)]

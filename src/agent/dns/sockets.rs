@@ -1,4 +1,8 @@
-//! DNS over UDP and TCP, at one port.
+//! Serves DNS over UDP and TCP, at one port. The [`Zone`] computes the responses.
+//!
+//! One task receives all datagrams, and responds to most of them immediately. A query that has to
+//! wait, for the catalog or for a host lookup, is *deferred* to a task of its own, so that it does
+//! not delay the others. Each TCP connection has its own task.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,9 +20,10 @@ use super::datagram::{self, ReturnPath};
 use super::zone::{Attempt, DATAGRAM_LEN_MAX, Protocol, Zone};
 use crate::listener::{Activity, Admission, accept, listen_with};
 
-/// How long a client has to send its next query and read the response.
+/// The time that a client has to send its next query and read the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// With port 0, the port that UDP gets may be taken for TCP.
+/// The number of attempts to bind port 0. The free UDP port that the kernel chooses may be taken
+/// for TCP.
 const BIND_ATTEMPTS: usize = 20;
 /// Maximum number of datagrams that wait for lookups or loads. Further ones get what is known.
 const DEFERRED_MAX: usize = 256;
@@ -32,9 +37,11 @@ pub(crate) struct DnsSockets {
 }
 
 impl DnsSockets {
-    /// Opens one of `all` addresses. `[::]` also serves IPv4, unless an IPv4 address has its port.
+    /// Opens `wanted`, which is one of `all` the addresses at which the agent serves DNS.
     pub fn bind(wanted: SocketAddr, all: &[SocketAddr]) -> io::Result<Self> {
+        // `[::]` also serves IPv4, unless it would collide with an IPv4 address at the same port.
         let only_v6 = all.iter().any(|other| other.is_ipv4() && other.port() == wanted.port());
+
         let mut attempts_left = if wanted.port() == 0 { BIND_ATTEMPTS } else { 1 };
         loop {
             let udp = bind_udp(wanted, only_v6)?;
@@ -69,6 +76,7 @@ fn bind_udp(address: SocketAddr, only_v6: bool) -> io::Result<UdpSocket> {
     if address.ip().is_unspecified() {
         datagram::report_destinations(&socket, address.is_ipv4())?;
     }
+
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
@@ -90,12 +98,18 @@ async fn serve_datagrams(socket: Arc<UdpSocket>, zone: &Arc<Zone>) {
         // An error affects only one client, which will retry.
         let Ok((len, path)) = datagram::receive(&socket, &mut buffer).await else { continue };
         let query = &buffer[..len];
+
+        // Finished tasks count towards the limit until they are joined.
         while deferred.try_join_next().is_some() {}
         let may_defer = deferred.len() < DEFERRED_MAX;
 
         // All datagrams share this task, so a query that triggers a parser panic must not kill it.
-        match catch_unwind(AssertUnwindSafe(|| zone.try_respond(query, Protocol::Udp, may_defer))) {
-            Ok(Attempt::Response(response)) => _ = datagram::send(&socket, &response, &path).await,
+        let attempt =
+            catch_unwind(AssertUnwindSafe(|| zone.try_respond(query, Protocol::Udp, may_defer)));
+        match attempt {
+            Ok(Attempt::Response(response)) => {
+                let _ = datagram::send(&socket, &response, &path).await;
+            }
             Ok(Attempt::Deferred(_) | Attempt::Loading(_)) => {
                 deferred.spawn(respond_later(socket.clone(), zone.clone(), query.to_vec(), path));
             }
@@ -110,6 +124,7 @@ async fn respond_later(socket: Arc<UdpSocket>, zone: Arc<Zone>, query: Vec<u8>, 
     }
 }
 
+/// Serves the queries of a connection, until one fails or times out.
 async fn serve_connection(mut stream: TcpStream, admission: Arc<Admission>, zone: Arc<Zone>) {
     while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, &zone)).await {
         admission.begin(Activity::Idle);
@@ -118,7 +133,8 @@ async fn serve_connection(mut stream: TcpStream, admission: Arc<Admission>, zone
     }
 }
 
-/// Answers one query. Each message begins with its length (RFC 1035, section 4.2.2).
+/// Reads one query, and writes its response. Each message begins with its length (RFC 1035, section
+/// 4.2.2).
 async fn exchange(stream: &mut TcpStream, zone: &Zone) -> io::Result<()> {
     let len = stream.read_u16().await?;
     if len > DATAGRAM_LEN_MAX {
@@ -126,8 +142,11 @@ async fn exchange(stream: &mut TcpStream, zone: &Zone) -> io::Result<()> {
     }
     let mut query = vec![0; usize::from(len)];
     stream.read_exact(&mut query).await?;
-    let answer = zone.respond(&query, Protocol::Tcp).await.ok_or(io::ErrorKind::InvalidData)?;
-    let framed = [&(answer.len() as u16).to_be_bytes(), &answer[..]].concat();
-    drop(answer);
+
+    let response = zone.respond(&query, Protocol::Tcp).await.ok_or(io::ErrorKind::InvalidData)?;
+    let framed = [&(response.len() as u16).to_be_bytes(), &response[..]].concat();
+
+    // The write may wait for a slow client, and should not hold the response twice meanwhile.
+    drop(response);
     stream.write_all(&framed).await
 }

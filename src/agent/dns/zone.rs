@@ -1,4 +1,18 @@
-//! Turns the bytes of a query into the bytes of its response. This module uses no sockets.
+//! Turns the bytes of a DNS query into the bytes of its response. This module uses no sockets.
+//!
+//! The agent is authoritative for one domain, whose records come from the *catalog*, the agent's
+//! copy of the registry (protocol G1). For example, if the group `web` has the member
+//! `10.0.0.5:80`:
+//!
+//! ```text
+//! web.service.quorate  A    10.0.0.5
+//! web.service.quorate  SRV  1 1 80 0a000005.addr.dc1.quorate
+//! ```
+//!
+//! Most queries get their response immediately. A query may have to wait for a *load*, if the
+//! catalog fetches its service on demand, or for *host lookups*, if members have host names. An
+//! [`Attempt`] then says what to wait for, and the query is tried again from the beginning. When
+//! its time is up, the query gets whatever is known.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,26 +28,26 @@ use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use rand::seq::IteratorRandom;
 use tokio::time::timeout;
 
+use super::destinations::{Destination, RECORDS_MAX, Resolution};
 use super::encoding::{PLAIN_LEN_MAX, fit};
-use super::host_cache::{HostCache, HostReader, PendingLookups};
-use super::question::{Question, address_label, strip_labels};
-use crate::catalog::{CatalogMember, Catalogs, Host, Need, PendingLoad, Uncertain};
+use super::host_cache::{HostCache, PendingLookups};
+use super::question::{Question, address_label, parse_name};
+use crate::catalog::{Catalogs, Host, PendingLoad, Uncertain};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
-/// The time for which any answer may be cached, in seconds.
+/// The time for which any record may be cached, in seconds.
 const TTL: u32 = 1;
 /// The longest datagram that is sent or read. HAProxy's documentation asks for this much.
 pub(super) const DATAGRAM_LEN_MAX: u16 = 8_192;
-/// No more records than this fit in a message, even over TCP.
-const RECORDS_MAX: usize = 4_096;
 /// The time for which host lookups delay a response that is useful without them. HAProxy retries a
 /// query after 1 s.
 const PARTIAL_WAIT: Duration = Duration::from_millis(500);
-/// How long host lookups may delay a response that has no address yet. glibc and musl wait for 5 s.
+/// The time for which loads and host lookups delay a response that has no address yet. glibc and
+/// musl wait for 5 s.
 const EMPTY_WAIT: Duration = Duration::from_secs(4);
-/// The longest chain of host names that is followed. Members can name each other's services.
-const ALIAS_DEPTH_MAX: usize = 4;
+/// The priority of all SRV records, so that only their weights matter.
+const SRV_PRIORITY: u16 = 1;
 
 /// The transport of a query, which limits the size of its response.
 #[derive(Clone, Copy, Debug)]
@@ -49,47 +63,8 @@ pub(super) enum Attempt {
     Ignored,
     /// The query should be tried again after these lookups.
     Deferred(PendingLookups),
-    /// The query should be tried again when the copy has loaded more.
+    /// The query should be tried again when the catalog has loaded more.
     Loading(PendingLoad),
-}
-
-/// A host that a name resolves to.
-struct Destination {
-    host: Host,
-    /// The host's addresses of the other IP version. Only address queries use them.
-    second_ips: Vec<IpAddr>,
-    port: Option<u16>,
-    weight: u16,
-}
-
-impl Destination {
-    fn without_port(host: Host) -> Self {
-        Self { host, second_ips: Vec::new(), port: None, weight: 1 }
-    }
-
-    /// Combines the instances of a member that have these tags. The first one decides the weight.
-    fn of_member(member: &CatalogMember, tags: &[&str]) -> Self {
-        let mut second_ips = Vec::new();
-        let mut weight = None;
-        for summary in member.summaries() {
-            if summary.tags.contains_all(tags) {
-                second_ips.extend(summary.second_ip);
-                weight.get_or_insert(summary.weight);
-            }
-        }
-
-        let weight = weight.unwrap_or_default();
-        Self { host: member.host.clone(), second_ips, port: Some(member.port), weight }
-    }
-}
-
-/// The state of one query while host names are expanded to addresses.
-struct Expansion<'a> {
-    hosts: HostReader<'a>,
-    /// The number of hosts that names in the agent's own domain have led to.
-    followed: usize,
-    /// The load of a part of the copy that the response needs.
-    load: Option<PendingLoad>,
 }
 
 /// The agent's DNS zone. The agent is authoritative for it, and serves no other zone.
@@ -98,7 +73,7 @@ pub(crate) struct Zone {
     domain: Name,
     config: Config,
     hosts: Arc<HostCache>,
-    /// `addr.DATACENTER.DOMAIN`.
+    /// `addr.DATACENTER.DOMAIN`, the parent of the names that stand for IP addresses.
     addresses: Name,
     catalogs: Catalogs,
     metrics: Arc<Metrics>,
@@ -106,8 +81,9 @@ pub(crate) struct Zone {
 
 impl Zone {
     pub fn new(config: &Config, catalogs: Catalogs, metrics: Arc<Metrics>) -> Self {
-        let name =
-            |text: String| host_name(&text).expect("the labels and lengths of a DnsName are valid");
+        let name = |text: String| {
+            parse_name(&text).expect("the labels and lengths of a DnsName are valid")
+        };
         Self {
             domain: name(config.domain.to_string()),
             config: config.clone(),
@@ -122,48 +98,67 @@ impl Zone {
     pub(super) async fn respond(&self, bytes: &[u8], protocol: Protocol) -> Option<Vec<u8>> {
         let began = Instant::now();
         loop {
-            match self.try_respond(bytes, protocol, began.elapsed() < EMPTY_WAIT) {
+            let may_defer = began.elapsed() < EMPTY_WAIT;
+            match self.try_respond(bytes, protocol, may_defer) {
                 Attempt::Response(response) => return Some(response),
                 Attempt::Ignored => return None,
-                Attempt::Deferred(lookups) => _ = timeout(PARTIAL_WAIT, lookups.finished()).await,
+                Attempt::Deferred(lookups) => {
+                    let _ = timeout(PARTIAL_WAIT, lookups.finished()).await;
+                }
                 Attempt::Loading(load) => load.progressed().await,
             }
         }
     }
 
-    /// Responds without waiting. Ignores bytes without a header, and responses, which could begin a
-    /// loop between two servers.
+    /// Makes one attempt to respond, without waiting. Unless `may_defer` is set, the response has
+    /// whatever is known now.
     pub(super) fn try_respond(&self, bytes: &[u8], protocol: Protocol, may_defer: bool) -> Attempt {
+        // Responding to a response could begin a loop between two servers.
         let header = match Header::read(&mut BinDecoder::new(bytes)) {
             Ok(header) if header.metadata.message_type == MessageType::Query => header,
             Ok(_) | Err(_) => return Attempt::Ignored,
         };
         let mut response = Message::response(header.metadata.id, header.metadata.op_code);
         response.metadata = Metadata::response_from_request(&header.metadata);
+
         let request = Message::from_vec(bytes).ok();
-        let mut expansion = Expansion { hosts: self.hosts.reader(), followed: 0, load: None };
+        let mut resolution = Resolution::new(&self.config, &self.catalogs, self.hosts.reader());
         let mut code = match &request {
-            Some(request) => self.fill(request, &mut response, &mut expansion),
+            Some(request) => self.handle_request(request, &mut response, &mut resolution),
             None => ResponseCode::FormErr,
         };
 
-        if may_defer && let Some(load) = expansion.load {
+        if may_defer && let Some(load) = resolution.load {
             return Attempt::Loading(load);
         }
-        if let Some(lookups) = expansion.hosts.finish() {
-            let has_no_address =
+
+        // Host lookups may add addresses. They are worth a longer wait if the response has only an
+        // alias, which `add_addresses` adds when it knows no address.
+        if let Some(lookups) = resolution.hosts.start_lookups() {
+            let has_only_alias =
                 response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
-            let wait = if has_no_address { EMPTY_WAIT } else { PARTIAL_WAIT };
+            let wait = if has_only_alias { EMPTY_WAIT } else { PARTIAL_WAIT };
             if may_defer && lookups.began.elapsed() < wait {
                 return Attempt::Deferred(lookups);
             }
-            if has_no_address {
-                // Stub resolvers take a bare alias as a permanent failure.
+
+            // Stub resolvers take a bare alias as a permanent failure, but the lookups may still
+            // succeed.
+            if has_only_alias {
                 response.answers.clear();
                 code = ResponseCode::ServFail;
             }
         }
 
+        self.finish(&mut response, code);
+        match fit(response, response_len_max(protocol, request.as_ref())) {
+            Some(bytes) => Attempt::Response(bytes),
+            None => Attempt::Ignored,
+        }
+    }
+
+    /// Sets the code of a response that is about to be sent, and counts the response.
+    fn finish(&self, response: &mut Message, code: ResponseCode) {
         if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
             response.metadata.authoritative = true;
             if response.answers.is_empty() {
@@ -171,31 +166,30 @@ impl Zone {
                 response.authorities.push(self.soa());
             }
         }
+
         response.metadata.response_code = code;
         self.metrics.dns_answers.get_or_create(&[("code", code_name(code))]).inc();
-        let limit = match protocol {
-            Protocol::Udp => {
-                request.as_ref().map_or(PLAIN_LEN_MAX, Message::max_payload).min(DATAGRAM_LEN_MAX)
-            }
-            Protocol::Tcp => u16::MAX,
-        };
-        fit(response, limit).map_or(Attempt::Ignored, Attempt::Response)
     }
 
-    fn fill(
+    /// Validates a request, adds its records to the response, and returns the response code.
+    fn handle_request(
         &self,
         request: &Message,
         response: &mut Message,
-        expansion: &mut Expansion,
+        resolution: &mut Resolution,
     ) -> ResponseCode {
+        // Even an error has to show that the agent supports EDNS (RFC 6891).
         if request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(DATAGRAM_LEN_MAX);
         }
+
+        // Only a standard query with one question is supported.
         if request.metadata.op_code != OpCode::Query {
             return ResponseCode::NotImp;
         }
         let [query] = &request.queries[..] else { return ResponseCode::FormErr };
         response.queries.push(query.clone());
+
         if request.version() > 0 {
             return ResponseCode::BADVERS;
         }
@@ -203,42 +197,41 @@ impl Zone {
         if is_transfer || query.query_class != DNSClass::IN {
             return ResponseCode::Refused;
         }
+
+        // Outside its domain, the agent knows only the reverse names of the catalog's addresses.
+        // NXDOMAIN would keep the client from asking a server that knows any other name.
         if !self.domain.zone_of(&query.name) {
-            response.answers.extend(self.reverse_record(query));
-            // NXDOMAIN would keep the client from asking a server that knows the name.
-            return if response.answers.is_empty() {
-                ResponseCode::Refused
-            } else {
-                ResponseCode::NoError
-            };
+            let Some(record) = self.reverse_record(query) else { return ResponseCode::Refused };
+            response.answers.push(record);
+            return ResponseCode::NoError;
         }
-        self.look_up(query, response, expansion).unwrap_or_else(|error| {
-            let code = code_when_uncertain(&error, query.query_type);
-            if expansion.load.is_some() {
-                // This response is normally replaced after the load.
-                return code;
+
+        match self.look_up(query, response, resolution) {
+            Ok(code) => code,
+            Err(error) => {
+                // During a load nothing is logged, because the query is normally tried again.
+                let code = code_when_uncertain(&error, query.query_type);
+                if resolution.load.is_none() {
+                    tracing::warn!(
+                        name = %query.name,
+                        %error,
+                        "a DNS query was answered with {}",
+                        code_name(code)
+                    );
+                }
+                code
             }
-            tracing::warn!(
-                name = %query.name,
-                %error,
-                "a DNS query was answered with {}",
-                code_name(code)
-            );
-            code
-        })
+        }
     }
 
+    /// Adds the records for a name in the agent's domain, and returns the response code.
     fn look_up(
         &self,
         query: &Query,
         response: &mut Message,
-        expansion: &mut Expansion,
+        resolution: &mut Resolution,
     ) -> Result<ResponseCode, Uncertain> {
-        let labels = query.name.iter().take(query.name.iter().len() - self.domain.iter().len());
-        // Resolvers randomise case and caches ignore it, so it must not affect the response.
-        let name =
-            labels.map(String::from_utf8_lossy).collect::<Vec<_>>().join(".").to_ascii_lowercase();
-        let destinations = match Question::parse(&name, self.config.datacenter.as_str()) {
+        let destinations = match self.parse_question(&query.name) {
             Question::Apex => {
                 response.answers.extend(self.apex(query.query_type));
                 return Ok(ResponseCode::NoError);
@@ -250,172 +243,74 @@ impl Zone {
                     "a DNS query got NXDOMAIN: there are only services, nodes and names, in one \
                      --datacenter"
                 );
-                Vec::new()
+                return Ok(ResponseCode::NXDomain);
             }
-            question => self.destinations(question, expansion)?,
+            question => resolution.destinations(question)?,
         };
+
         if destinations.is_empty() {
             return Ok(ResponseCode::NXDomain);
         }
+
         match query.query_type {
-            RecordType::SRV => self.add_services(&query.name, &destinations, response, expansion),
+            RecordType::SRV => self.add_services(&query.name, &destinations, response, resolution),
             RecordType::A | RecordType::AAAA | RecordType::ANY => {
-                self.add_addresses(query, &destinations, response, expansion)
+                self.add_addresses(query, &destinations, response, resolution)
             }
-            // NXDOMAIN would deny the other types of this name, too.
+            // The response is empty. NXDOMAIN would deny the other types of this name, too.
             _ => {}
         }
         Ok(ResponseCode::NoError)
     }
 
-    fn destinations(
-        &self,
-        question: Question,
-        expansion: &mut Expansion,
-    ) -> Result<Vec<Destination>, Uncertain> {
-        let load = match &question {
-            Question::Service { service, .. } => {
-                self.catalogs.services.request(Need::Service(service))
-            }
-            Question::Owner(_) => self.catalogs.names.request(Need::Names),
-            _ => None,
-        };
-        expansion.load = expansion.load.take().or(load);
+    /// Parses a name that ends with the agent's domain.
+    fn parse_question(&self, name: &Name) -> Question {
+        let local_len = name.iter().len() - self.domain.iter().len();
+        let labels = Vec::from_iter(name.iter().take(local_len).map(String::from_utf8_lossy));
 
-        Ok(match question {
-            Question::Service { service, tag } => {
-                let state = self.catalogs.services.read();
-                let tag = tag.as_deref();
-                let members = state.members(&service, tag.as_slice())?.into_iter();
-                members.map(|member| Destination::of_member(member, tag.as_slice())).collect()
-            }
-            Question::Owner(name) => {
-                let state = self.catalogs.names.read();
-                let owner = state.owner(&name)?;
-                Vec::from_iter(owner.map(|(host, port)| Destination {
-                    port,
-                    ..Destination::without_port(host.clone())
-                }))
-            }
-            Question::Node(node) => {
-                self.node_addresses(&node)?.into_iter().map(Destination::without_port).collect()
-            }
-            Question::Address(ip) => vec![Destination::without_port(Host::Ip(ip))],
-            Question::Apex | Question::Parent | Question::Unsupported | Question::Nothing => {
-                Vec::new()
-            }
-        })
+        // Resolvers randomise case and caches ignore it, so it must not affect the response.
+        let local = labels.join(".").to_ascii_lowercase();
+        Question::parse(&local, self.config.datacenter.as_str())
     }
+}
 
-    fn node_addresses(&self, node: &str) -> Result<BTreeSet<Host>, Uncertain> {
-        if let Some(host) = self.config.advertise.get()
-            && node.eq_ignore_ascii_case(&self.config.node_name)
-        {
-            return Ok([host].into());
-        }
-        let state = self.catalogs.services.read();
-        state.check_complete()?;
-        let members = state.members_at(node).filter(|it| it.node_name().eq_ignore_ascii_case(node));
-        Ok(members.map(|it| it.node_address().clone()).collect())
-    }
-
-    /// Returns the PTR record for the address of a node, or else for the address of an instance.
-    fn reverse_record(&self, query: &Query) -> Option<Record> {
-        let network = query.name.parse_arpa_name().ok()?;
-        if query.query_type != RecordType::PTR || network.prefix_len() != network.max_prefix_len() {
-            return None;
-        }
-        let host = Host::Ip(network.addr());
-        let state = self.catalogs.services.read();
-        let members = || state.members_at(&host.to_string());
-        // The node of a member that no agent has registered is named only after its address.
-        let on_node =
-            members().filter(|it| *it.node_address() == host).min_by_key(|it| it.node.is_none());
-        let name = if self.config.advertise.get().as_ref() == Some(&host) {
-            format!("{}.node", self.config.node_name)
-        } else if let Some(node) =
-            on_node.map(|it| it.node_name()).filter(|node| !node.contains(':'))
-        {
-            format!("{node}.node")
-        } else {
-            format!("{}.service", members().find(|it| it.host == host)?.service)
-        };
-        let name = host_name(&format!("{name}.{}.{}", self.config.datacenter, self.config.domain))?;
-        Some(Record::from_rdata(query.name.clone(), TTL, RData::PTR(PTR(name))))
-    }
-
-    /// Adds the known addresses of a host to `ips`. A name in the agent's domain is looked up in
-    /// the copy, because the machine's resolver would only send it back here.
-    fn expand(
-        &self,
-        host: &Host,
-        depth: usize,
-        expansion: &mut Expansion,
-        ips: &mut BTreeSet<IpAddr>,
-    ) {
-        let name = match host {
-            Host::Ip(ip) => {
-                ips.insert(*ip);
-                return;
-            }
-            Host::Name(name) if depth < ALIAS_DEPTH_MAX && host_name(name).is_some() => {
-                name.to_ascii_lowercase()
-            }
-            Host::Name(_) => return,
-        };
-
-        let hosts = match strip_labels(&name, self.config.domain.as_str()) {
-            None => expansion.hosts.get(&name),
-            Some(_) if expansion.followed >= RECORDS_MAX => return,
-            Some(local) => {
-                let question = Question::parse(local, self.config.datacenter.as_str());
-                // A tag that matches nothing still costs a pass over its service.
-                if let Question::Service { service, tag: Some(_) } = &question {
-                    expansion.followed += self.count_instances(service);
-                }
-                let destinations = self.destinations(question, expansion).unwrap_or_default();
-                expansion.followed += destinations.len();
-                destinations.into_iter().map(|it| it.host).collect()
-            }
-        };
-        hosts.iter().for_each(|host| self.expand(host, depth + 1, expansion, ips));
-    }
-
-    fn count_instances(&self, service: &str) -> usize {
-        let state = self.catalogs.services.read();
-        let members = state.members(service, &[]).unwrap_or_default();
-        members.iter().map(|member| member.summaries().len()).sum()
-    }
-
+/// The records of each type.
+impl Zone {
     /// Adds each address of the type that was asked for, once.
     fn add_addresses(
         &self,
         query: &Query,
         destinations: &[Destination],
         response: &mut Message,
-        expansion: &mut Expansion,
+        resolution: &mut Resolution,
     ) {
-        let record = |data| Record::from_rdata(query.name.clone(), TTL, data);
-        let hosts = destinations.iter().map(|it| &it.host).collect::<BTreeSet<_>>();
+        let mut hosts = BTreeSet::new();
         let mut ips = BTreeSet::new();
         for destination in destinations {
+            hosts.insert(&destination.host);
             ips.extend(&destination.second_ips);
         }
-        hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
+        for host in &hosts {
+            resolution.expand(host, &mut ips);
+        }
 
         // The client's resolver may know a host that this machine cannot resolve. A name has either
         // one alias or addresses (RFC 1034).
         if ips.is_empty() {
-            let aliases = hosts.iter().filter_map(|host| host_name(&host.to_string()));
-            let alias = aliases.filter(|alias| *alias != query.name).choose(&mut rand::rng());
-            response.answers.extend(alias.map(|alias| record(RData::CNAME(CNAME(alias)))));
+            let names = hosts.iter().filter_map(|host| parse_name(&host.to_string()));
+            let aliases = names.filter(|alias| *alias != query.name);
+            if let Some(alias) = aliases.choose(&mut rand::rng()) {
+                response.answers.push(record(&query.name, RData::CNAME(CNAME(alias))));
+            }
+            return;
         }
-        let is_wanted = |data: &RData| {
+
+        let addresses = ips.into_iter().map(RData::from).filter(|data| {
             query.query_type == RecordType::ANY || data.record_type() == query.query_type
-        };
-        response.answers.extend(
-            ips.into_iter().map(RData::from).filter(is_wanted).take(RECORDS_MAX).map(record),
-        );
+        });
+        for data in addresses.take(RECORDS_MAX) {
+            response.answers.push(record(&query.name, data));
+        }
     }
 
     /// Adds an SRV record for each destination with a port, and the addresses of their targets.
@@ -424,43 +319,86 @@ impl Zone {
         name: &Name,
         destinations: &[Destination],
         response: &mut Message,
-        expansion: &mut Expansion,
+        resolution: &mut Resolution,
     ) {
-        let mut added = BTreeSet::new();
-        // Members can spell one address differently, as in `[::1]:80` and `[0::1]:80`.
-        let mut listed = BTreeSet::new();
-        let distinct = destinations.iter().filter(|it| listed.insert((&it.host, it.port)));
-        for Destination { host, port, weight, .. } in distinct.take(RECORDS_MAX) {
+        let mut seen_endpoints = BTreeSet::new();
+        let mut seen_hosts = BTreeSet::new();
+        for Destination { host, port, weight, .. } in destinations {
+            if seen_endpoints.len() >= RECORDS_MAX {
+                break;
+            }
+            // Members can spell one address differently, as in `[::1]:80` and `[0::1]:80`.
+            if !seen_endpoints.insert((host, port)) {
+                continue;
+            }
+
+            // The target of an SRV record has to be a name.
             let target = match host {
                 Host::Ip(ip) => self.address_name(*ip),
-                Host::Name(name) => host_name(name),
+                Host::Name(name) => parse_name(name),
             };
             let (Some(target), Some(port)) = (target, port) else { continue };
-            if added.insert(host) && response.additionals.len() < RECORDS_MAX {
+
+            // The target's addresses save the client a second query.
+            if seen_hosts.insert(host) && response.additionals.len() < RECORDS_MAX {
                 let mut ips = BTreeSet::new();
-                self.expand(host, 0, expansion, &mut ips);
-                let records = ips
-                    .into_iter()
-                    .map(|ip| Record::from_rdata(target.clone(), TTL, RData::from(ip)));
-                response.additionals.extend(records);
+                resolution.expand(host, &mut ips);
+                for ip in ips {
+                    response.additionals.push(record(&target, RData::from(ip)));
+                }
             }
-            let data = RData::SRV(SRV::new(1, *weight, *port, target));
-            response.answers.push(Record::from_rdata(name.clone(), TTL, data));
+
+            let service = SRV::new(SRV_PRIORITY, *weight, *port, target);
+            response.answers.push(record(name, RData::SRV(service)));
         }
     }
 
+    /// Returns the PTR record for a query such as `5.0.0.10.in-addr.arpa`, if the address is known.
+    fn reverse_record(&self, query: &Query) -> Option<Record> {
+        let network = query.name.parse_arpa_name().ok()?;
+        let is_single_address = network.prefix_len() == network.max_prefix_len();
+        if query.query_type != RecordType::PTR || !is_single_address {
+            return None;
+        }
+
+        let local = self.local_name_of(&Host::Ip(network.addr()))?;
+        let name =
+            parse_name(&format!("{local}.{}.{}", self.config.datacenter, self.config.domain))?;
+        Some(record(&query.name, RData::PTR(PTR(name))))
+    }
+
+    /// Returns `NODE.node` for the address of a machine, or else `SERVICE.service` for the address
+    /// of an instance.
+    fn local_name_of(&self, address: &Host) -> Option<String> {
+        let state = self.catalogs.services.read();
+        if self.config.advertise.get().as_ref() == Some(address) {
+            return Some(format!("{}.node", self.config.node_name));
+        }
+
+        // Prefer a member that an agent has registered. The node of any other member is named only
+        // after its address, which for IPv6 is not a usable name.
+        let key = address.to_string();
+        let on_node = state.members_at(&key).filter(|member| member.node_address() == address);
+        if let Some(member) = on_node.min_by_key(|member| member.node.is_none())
+            && !member.node_name().contains(':')
+        {
+            return Some(format!("{}.node", member.node_name()));
+        }
+
+        let member = state.members_at(&key).find(|member| member.host == *address)?;
+        Some(format!("{}.service", member.service))
+    }
+
+    /// Returns the name that stands for an IP address, such as `0a000005.addr.dc1.quorate`.
     fn address_name(&self, ip: IpAddr) -> Option<Name> {
         self.addresses.prepend_label(address_label(ip).as_bytes()).ok()
     }
 
+    /// Returns a record of the domain itself.
     fn apex(&self, kind: RecordType) -> Option<Record> {
         match kind {
             RecordType::SOA | RecordType::ANY => Some(self.soa()),
-            RecordType::NS => Some(Record::from_rdata(
-                self.domain.clone(),
-                TTL,
-                RData::NS(NS(self.server_name())),
-            )),
+            RecordType::NS => Some(record(&self.domain, RData::NS(NS(self.server_name())))),
             _ => None,
         }
     }
@@ -472,13 +410,30 @@ impl Zone {
     }
 
     fn soa(&self) -> Record {
-        // Only the last number, the negative TTL, matters, because this zone is never transferred.
-        let soa = SOA::new(self.server_name(), self.domain.clone(), 1, 3_600, 600, 86_400, TTL);
-        Record::from_rdata(self.domain.clone(), TTL, RData::SOA(soa))
+        // Only the last argument, the negative TTL, matters. The others are for secondary servers,
+        // and this zone is never transferred.
+        let serial = 1;
+        let [refresh, retry, expire] = [3_600, 600, 86_400];
+        let soa =
+            SOA::new(self.server_name(), self.domain.clone(), serial, refresh, retry, expire, TTL);
+        record(&self.domain, RData::SOA(soa))
     }
 }
 
-/// Chooses the response for a name that the copy lacks, but that the registry may have.
+fn record(name: &Name, data: RData) -> Record {
+    Record::from_rdata(name.clone(), TTL, data)
+}
+
+/// Returns the length of the longest response that the client accepts, in bytes.
+fn response_len_max(protocol: Protocol, request: Option<&Message>) -> u16 {
+    match (protocol, request) {
+        (Protocol::Tcp, _) => u16::MAX,
+        (Protocol::Udp, Some(request)) => request.max_payload().min(DATAGRAM_LEN_MAX),
+        (Protocol::Udp, None) => PLAIN_LEN_MAX,
+    }
+}
+
+/// Chooses the response for a name that the catalog lacks, but that the registry may have.
 ///
 /// A search list sends the short names of other domains here, and musl tries the next domain only
 /// after NXDOMAIN. An address query therefore gets NXDOMAIN, unless a client may still be using an
@@ -490,10 +445,6 @@ fn code_when_uncertain(reason: &Uncertain, kind: RecordType) -> ResponseCode {
     };
     let is_address = matches!(kind, RecordType::A | RecordType::AAAA);
     if is_address && !may_be_in_use { ResponseCode::NXDomain } else { ResponseCode::ServFail }
-}
-
-fn host_name(text: &str) -> Option<Name> {
-    Name::from_labels(text.trim_end_matches('.').split('.').map(str::as_bytes)).ok()
 }
 
 /// Returns the name that `dig` prints for a code that the agent sends.
