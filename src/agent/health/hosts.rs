@@ -1,7 +1,8 @@
-//! The addresses of the hosts that health checks probe.
+//! Resolves the host names that health checks probe.
 //!
-//! All checks of a process share them, so that a name server that hangs blocks one thread for each
-//! host name at most. A check continues at its last known addresses meanwhile.
+//! The resolver of the operating system blocks a thread, for a long time if a name server hangs. So
+//! all checks of a process share one cache with one lookup for each host name, and the number of
+//! threads is limited. A check continues at its last known addresses while a lookup hangs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,14 +14,22 @@ use quorate_resolver::{Host, NameService, SystemNameService};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+/// Maximum number of cached hosts. The least recently used one makes room for a new one.
 const HOSTS_MAX: usize = 4_096;
+/// Maximum number of concurrent lookups that need a name server.
 const THREADS_MAX: usize = 64;
-/// How long a lookup waits for a thread. This bounds the queue while all threads hang.
+/// The longest time for which a lookup waits for a thread. This bounds the queue while all threads
+/// hang.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The hosts by name, each with the time of its last use.
-static HOSTS: Mutex<BTreeMap<String, (Host, Instant)>> = Mutex::new(BTreeMap::new());
+/// The cached hosts by name.
+static HOSTS: Mutex<BTreeMap<String, ProbedHost>> = Mutex::new(BTreeMap::new());
 static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
+
+struct ProbedHost {
+    host: Host,
+    last_used: Instant,
+}
 
 /// Connects to a host by calling `connect` with its addresses. Fails if the name does not exist, or
 /// if it has never been resolved.
@@ -32,32 +41,44 @@ pub(crate) async fn with_addresses<T, F: Future<Output = Result<T, String>>>(
     if let Ok(ip) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
         return connect(vec![SocketAddr::new(ip, port)]).await;
     }
+
     let host = find_or_add(name);
     let result = match host.addresses_unless_deleted().await {
         Ok(found) => {
             let mut addresses = found.to_vec();
-            addresses.iter_mut().for_each(|address| address.set_port(port));
+            for address in &mut addresses {
+                address.set_port(port);
+            }
             connect(addresses).await
         }
         Err(error) => Err(error.to_string()),
     };
-    result.inspect_err(|_| host.refresh_after_failure())
+
+    // The host may have moved to another address.
+    if result.is_err() {
+        host.refresh_after_failure();
+    }
+    result
 }
 
 fn find_or_add(name: &str) -> Host {
     let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(known) = hosts.get_mut(name) {
+        known.last_used = Instant::now();
+        return known.host.clone();
+    }
+
     if hosts.len() >= HOSTS_MAX
-        && !hosts.contains_key(name)
-        && let Some((oldest, _)) = hosts.iter().min_by_key(|(_, (_, used))| *used)
+        && let Some((oldest, _)) = hosts.iter().min_by_key(|(_, known)| known.last_used)
     {
         let oldest = oldest.clone();
         hosts.remove(&oldest);
     }
-    // The port is left out, so that the checks of one host share a lookup.
-    let create = || Host::with_service(&format!("{name}:0"), Arc::new(LimitedNameService));
-    let (host, used) = hosts.entry(name.to_owned()).or_insert_with(|| (create(), Instant::now()));
-    *used = Instant::now();
-    host.clone()
+
+    // The port is always 0, so that the checks of one host share a lookup.
+    let host = Host::with_service(&format!("{name}:0"), Arc::new(LimitedNameService));
+    hosts.insert(name.to_owned(), ProbedHost { host: host.clone(), last_used: Instant::now() });
+    host
 }
 
 /// The resolver of the operating system, with a limit on its threads.
@@ -71,6 +92,8 @@ impl NameService for LimitedNameService {
         if permit.is_ok() || is_local(host.name.trim_end_matches(":0")) {
             return SystemNameService::start_lookup_with(host, permit);
         }
+
+        // All threads are taken, so the lookup queues for one.
         tokio::spawn(async move {
             match timeout(QUEUE_TIMEOUT, THREADS.acquire()).await {
                 Ok(permit) => SystemNameService::start_lookup_with(host, permit),
@@ -85,7 +108,7 @@ impl NameService for LimitedNameService {
 /// Returns whether this machine resolves a name without a name server.
 fn is_local(name: &str) -> bool {
     let text = fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let lines = text.lines().filter_map(|line| line.split('#').next());
-    let mut names = lines.flat_map(str::split_whitespace).chain(["localhost"]);
+    let without_comments = text.lines().filter_map(|line| line.split('#').next());
+    let mut names = without_comments.flat_map(str::split_whitespace).chain(["localhost"]);
     names.any(|known| known.eq_ignore_ascii_case(name))
 }

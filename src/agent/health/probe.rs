@@ -1,5 +1,8 @@
-//! HTTP and TCP probes. Each one opens a new connection, because a server that accepts no more
-//! connections is not healthy.
+//! HTTP and TCP probes. A *probe* asks a service once whether it is healthy.
+//!
+//! Each probe opens a new connection, because a service that accepts no more connections is not
+//! healthy. The definitions of checks are often written for Consul, so a probe accepts Consul's
+//! forms of addresses, and interprets status codes as Consul does.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;
@@ -12,6 +15,7 @@ use hyper::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderValue, LOCATION,
     USER_AGENT,
 };
+use hyper::http::response::Parts;
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
@@ -25,23 +29,6 @@ use super::hosts::with_addresses;
 use super::status::HealthStatus;
 
 const REDIRECTS_MAX: usize = 10;
-
-/// Returns settings that trust the CA certificates of this machine, and follow changes of their
-/// file. `SSL_CERT_FILE` chooses another file.
-fn system_roots() -> Result<Access, String> {
-    static LOADED: OnceLock<Access> = OnceLock::new();
-    if let Some(access) = LOADED.get() {
-        return Ok(access.clone());
-    }
-    let advice = "start the agent with SSL_CERT_FILE, or set TLSSkipVerify";
-    let file = openssl_probe::probe()
-        .cert_file
-        .ok_or(format!("this machine has no CA certificates: {advice}"))?;
-    let access = Access::default()
-        .tls_roots_file(&file)
-        .map_err(|error| format!("{}: {error}; {advice}", file.display()))?;
-    Ok(LOADED.get_or_init(|| access).clone())
-}
 
 /// A way to ask a server whether it is healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +69,13 @@ pub struct ProbeResult {
     pub output: String,
 }
 
+/// The outcome of a probe that has reached its target.
+struct Reached {
+    status: HealthStatus,
+    /// The end of a sentence about the target, such as "responded with 200".
+    description: String,
+}
+
 /// The reason why a probe could never be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidProbe {
@@ -106,48 +100,55 @@ impl HealthProbe {
     /// Returns an error that says what to correct if the probe could never be sent.
     pub fn validate(&self) -> Result<(), InvalidProbe> {
         match self {
-            Self::Http(probe) => probe.prepare(&probe.parse_url()?).map(drop),
-            Self::Tcp(address) => parse_address(address).map(drop),
+            Self::Http(probe) => {
+                probe.prepare(&probe.parse_url()?)?;
+            }
+            Self::Tcp(address) => {
+                parse_address(address)?;
+            }
         }
+        Ok(())
     }
 
     /// Probes once. The timeout covers name resolution and all redirects.
     pub async fn run(&self, timeout: Duration) -> ProbeResult {
-        let attempt = async {
-            match self {
-                Self::Http(probe) => {
-                    let code = probe.fetch(timeout).await?;
-                    Ok((probe.status_of(code), format!("responded with {}", code.as_u16())))
-                }
-                Self::Tcp(address) => {
-                    let (host, port) = parse_address(address).map_err(|error| error.to_string())?;
-                    let connect = |addresses: Vec<SocketAddr>| async move {
-                        TcpStream::connect(&*addresses).await.map_err(|error| error.to_string())
-                    };
-                    with_addresses(&host, port, connect).await?;
-                    Ok((HealthStatus::Passing, "accepted a connection".to_owned()))
-                }
-            }
+        let (status, description) = match tokio::time::timeout(timeout, self.attempt(timeout)).await
+        {
+            Ok(Ok(reached)) => (reached.status, reached.description),
+            Ok(Err(error)) => (HealthStatus::Critical, format!("failed: {error}")),
+            Err(_) => (HealthStatus::Critical, "failed: timed out".to_owned()),
         };
-        let result =
-            tokio::time::timeout(timeout, attempt).await.unwrap_or(Err("timed out".to_owned()));
-        let (status, outcome) =
-            result.unwrap_or_else(|error| (HealthStatus::Critical, format!("failed: {error}")));
-        ProbeResult { status, output: format!("{} {outcome}", self.target()) }
+        ProbeResult { status, output: format!("{} {description}", self.target()) }
     }
 
-    /// Returns the target as a URL without a password, or a query that may contain one.
+    async fn attempt(&self, timeout: Duration) -> Result<Reached, String> {
+        match self {
+            Self::Http(probe) => {
+                let code = probe.fetch(timeout).await?;
+                let description = format!("responded with {}", code.as_u16());
+                Ok(Reached { status: probe.status_of(code), description })
+            }
+            Self::Tcp(address) => {
+                let (host, port) = parse_address(address).map_err(|error| error.to_string())?;
+                let connect = |addresses: Vec<SocketAddr>| async move {
+                    TcpStream::connect(&*addresses).await.map_err(|error| error.to_string())
+                };
+                with_addresses(&host, port, connect).await?;
+
+                let description = "accepted a connection".to_owned();
+                Ok(Reached { status: HealthStatus::Passing, description })
+            }
+        }
+    }
+
+    /// Returns the target as a URL for the output. It omits the login and the query, which may
+    /// contain a password.
     fn target(&self) -> String {
         match self {
             Self::Http(probe) => {
-                let shown = |url: Url| {
-                    format!(
-                        "{}://{}",
-                        url.scheme(),
-                        &url[Position::BeforeHost..Position::AfterPath]
-                    )
-                };
-                probe.parse_url().map(shown).unwrap_or_default()
+                let Ok(url) = probe.parse_url() else { return String::new() };
+                let host_and_path = &url[Position::BeforeHost..Position::AfterPath];
+                format!("{}://{host_and_path}", url.scheme())
             }
             Self::Tcp(address) => format!("tcp://{address}"),
         }
@@ -156,23 +157,10 @@ impl HealthProbe {
 
 impl HttpProbe {
     fn parse_url(&self) -> Result<Url, InvalidProbe> {
-        // Go, and therefore Consul, takes an empty host for this machine.
-        let text = match self.url.split_once("://") {
-            Some((scheme, rest)) if rest.starts_with(':') && !rest.contains('@') => {
-                format!("{scheme}://localhost{rest}")
-            }
-            Some((scheme, rest)) => {
-                let authority_len = rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len());
-                let (authority, path) = rest.split_at(authority_len);
-                let (login, address) =
-                    authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
-                format!("{scheme}://{login}{}{path}", without_ipv4_brackets(address))
-            }
-            None => self.url.clone(),
-        };
-
-        let url = Url::parse(&text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-        url.ok_or(InvalidProbe::NotHttp)
+        match Url::parse(&normalise_url(&self.url)) {
+            Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
+            Ok(_) | Err(_) => Err(InvalidProbe::NotHttp),
+        }
     }
 
     fn status_of(&self, code: StatusCode) -> HealthStatus {
@@ -184,39 +172,26 @@ impl HttpProbe {
         }
     }
 
-    /// Returns the status of the last response.
+    /// Sends the request and follows redirects. Returns the status of the last response.
     async fn fetch(&self, timeout: Duration) -> Result<StatusCode, String> {
         let deadline = Instant::now() + timeout;
         let mut probe = self.clone();
         let mut url = self.parse_url().map_err(|error| error.to_string())?;
-        for _ in 0..=REDIRECTS_MAX {
-            let (caller, request) = probe.prepare(&url).map_err(|error| error.to_string())?;
-            let send = |addresses: Vec<SocketAddr>| async move {
-                let caller = caller.at_addresses(&addresses);
-                let left = deadline.saturating_duration_since(Instant::now());
-                caller.head_of(request, left).await.map_err(with_advice)
-            };
-            let host = url.host_str().unwrap_or_default();
-            let port = url.port_or_known_default().unwrap_or_default();
-            let head = with_addresses(host, port, send).await?;
-            let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
-            let location = head
-                .headers
-                .get(LOCATION)
-                .and_then(|location| url.join(str::from_utf8(location.as_bytes()).ok()?).ok());
-            let next = match location {
-                Some(next) if follows => next,
-                _ => return Ok(head.status),
-            };
 
+        for _ in 0..=REDIRECTS_MAX {
+            let head = probe.send(&url, deadline).await?;
+            let Some(next) = self.redirect_target(&url, &head) else { return Ok(head.status) };
+
+            // Credentials are meant for the first host, and must not leak to another one.
             if next.host() != url.host() {
-                let is_for_first_host =
-                    |name: &str| [AUTHORIZATION, COOKIE, HOST].iter().any(|it| it == name);
-                probe.headers.retain(|(name, _)| !is_for_first_host(name));
+                probe.headers.retain(|(name, _)| !is_bound_to_host(name));
             }
-            if ![StatusCode::TEMPORARY_REDIRECT, StatusCode::PERMANENT_REDIRECT]
-                .contains(&head.status)
-            {
+
+            // As in browsers, only 307 and 308 repeat the method and the body.
+            if !matches!(
+                head.status,
+                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
+            ) {
                 probe.method = "GET".to_owned();
                 probe.body.clear();
             }
@@ -225,6 +200,30 @@ impl HttpProbe {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
+    /// Sends one request, and returns the head of its response.
+    async fn send(&self, url: &Url, deadline: Instant) -> Result<Parts, String> {
+        let (client, request) = self.prepare(url).map_err(|error| error.to_string())?;
+        let host = url.host_str().unwrap_or_default();
+        let port = url.port_or_known_default().unwrap_or_default();
+
+        let send = |addresses: Vec<SocketAddr>| async move {
+            let client = client.at_addresses(&addresses);
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            client.head_of(request, time_left).await.map_err(with_advice)
+        };
+        with_addresses(host, port, send).await
+    }
+
+    /// Returns the next URL, if a response is a valid redirect that the probe follows.
+    fn redirect_target(&self, url: &Url, head: &Parts) -> Option<Url> {
+        if !head.status.is_redirection() || self.redirects != Redirects::Follow {
+            return None;
+        }
+        let location = str::from_utf8(head.headers.get(LOCATION)?.as_bytes()).ok()?;
+        url.join(location).ok()
+    }
+
+    /// Builds the client and the request for a URL, without sending anything.
     fn prepare(&self, url: &Url) -> Result<(ServerClient, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
             "https" if self.verifies_certificate => system_roots().map_err(InvalidProbe::Tls)?,
@@ -233,9 +232,13 @@ impl HttpProbe {
                 .map_err(|error| InvalidProbe::Tls(error.to_string()))?,
             _ => Access::default(),
         };
-        let caller = ServerClient::with_access(&url.origin().ascii_serialization(), &access)
+        let client = ServerClient::with_access(&url.origin().ascii_serialization(), &access)
             .map_err(|error| InvalidProbe::Url(error.to_string()))?;
 
+        Ok((client, self.build_request(url)?))
+    }
+
+    fn build_request(&self, url: &Url) -> Result<Request<Full<Bytes>>, InvalidProbe> {
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let mut builder = Request::builder().method(self.method.as_str()).uri(path);
         for (name, value) in &self.headers {
@@ -245,26 +248,52 @@ impl HttpProbe {
             .body(Full::from(self.body.clone()))
             .map_err(|error| InvalidProbe::Request(error.to_string()))?;
 
+        // The check's own headers take precedence over these defaults.
         let headers = request.headers_mut();
-        for (name, value) in
-            [(USER_AGENT, "Quorate Health Check"), (ACCEPT, "*/*"), (CONNECTION, "close")]
-        {
-            headers.entry(name).or_insert(HeaderValue::from_static(value));
-        }
-        if ["POST", "PUT", "PATCH"].contains(&self.method.as_str()) {
-            // hyper leaves the length of an empty body out, but servers expect it here.
+        headers.entry(USER_AGENT).or_insert(HeaderValue::from_static("Quorate Health Check"));
+        headers.entry(ACCEPT).or_insert(HeaderValue::from_static("*/*"));
+        headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+
+        // hyper leaves the length of an empty body out, but servers expect it for these methods.
+        if matches!(self.method.as_str(), "POST" | "PUT" | "PATCH") {
             headers.insert(CONTENT_LENGTH, self.body.len().into());
         }
+
         if !url.username().is_empty() || url.password().is_some() {
-            let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-            let login = unquote(&login).map_err(|error| InvalidProbe::Url(error.to_string()))?;
-            let value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(login.as_bytes())));
-            headers
-                .entry(AUTHORIZATION)
-                .or_insert(value.map_err(|error| InvalidProbe::Url(error.to_string()))?);
+            headers.entry(AUTHORIZATION).or_insert(basic_authorization(url)?);
         }
-        Ok((caller, request))
+        Ok(request)
     }
+}
+
+fn is_bound_to_host(header: &str) -> bool {
+    AUTHORIZATION == header || COOKIE == header || HOST == header
+}
+
+/// Encodes the user and the password of a URL for basic authentication.
+fn basic_authorization(url: &Url) -> Result<HeaderValue, InvalidProbe> {
+    let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+    let login = unquote(&login).map_err(|error| InvalidProbe::Url(error.to_string()))?;
+    let value = format!("Basic {}", BASE64.encode(login.as_bytes()));
+    HeaderValue::try_from(value).map_err(|error| InvalidProbe::Url(error.to_string()))
+}
+
+/// Returns settings that trust the CA certificates of this machine, and follow changes of their
+/// file. `SSL_CERT_FILE` chooses another file.
+fn system_roots() -> Result<Access, String> {
+    static LOADED: OnceLock<Access> = OnceLock::new();
+    if let Some(access) = LOADED.get() {
+        return Ok(access.clone());
+    }
+
+    let advice = "start the agent with SSL_CERT_FILE, or set TLSSkipVerify";
+    let file = openssl_probe::probe()
+        .cert_file
+        .ok_or(format!("this machine has no CA certificates: {advice}"))?;
+    let access = Access::default()
+        .tls_roots_file(&file)
+        .map_err(|error| format!("{}: {error}; {advice}", file.display()))?;
+    Ok(LOADED.get_or_init(|| access).clone())
 }
 
 /// Returns the host and the port of a TCP probe.
@@ -273,6 +302,24 @@ fn parse_address(address: &str) -> Result<(String, u16), InvalidProbe> {
         Some((host, port)) => Ok((host.to_owned(), port)),
         None => Err(InvalidProbe::Address(address.to_owned())),
     }
+}
+
+/// Rewrites the URLs that Consul accepts but the `url` crate does not: `http://:80/` and
+/// `http://[10.0.0.1]:80/`.
+fn normalise_url(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+
+    // Go, and therefore Consul, takes an empty host for this machine.
+    if rest.starts_with(':') && !rest.contains('@') {
+        return format!("{scheme}://localhost{rest}");
+    }
+
+    // Brackets in the login or in the path have to stay.
+    let authority_len = rest.find(['/', '\\', '?', '#']).unwrap_or(rest.len());
+    let (authority, path) = rest.split_at(authority_len);
+    let login_len = authority.rfind('@').map_or(0, |at| at + 1);
+    let (login, address) = authority.split_at(login_len);
+    format!("{scheme}://{login}{}{path}", without_ipv4_brackets(address))
 }
 
 /// Turns `[IPv4]` and `[IPv4]:PORT` into their usual forms, and returns any other text unchanged.

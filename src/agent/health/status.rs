@@ -1,4 +1,13 @@
 //! The status of a check, and the thresholds that keep it from flapping.
+//!
+//! A single probe can fail by accident, so only consecutive results change the status. For example,
+//! with 1 failure before a warning, 3 before critical and 2 successes, a passing check goes
+//! through:
+//!
+//! ```text
+//! probe:   fails    fails    fails     passes    passes
+//! status:  warning  warning  critical  critical  passing
+//! ```
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +18,7 @@ pub enum HealthStatus {
     Passing,
     /// The instance stays in its group, but queries for passing instances leave it out.
     Warning,
+    /// The instance leaves its group.
     Critical,
 }
 
@@ -31,8 +41,11 @@ impl HealthStatus {
 /// The numbers of consecutive results that change a status. 0 means the same as 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thresholds {
+    /// The successes after which the check takes the status of the last result.
     pub successes: u32,
+    /// The failures after which a passing check has a warning.
     pub failures_before_warning: u32,
+    /// The failures after which the check is critical.
     pub failures: u32,
 }
 
