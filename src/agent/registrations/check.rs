@@ -1,4 +1,9 @@
-//! A check of a service or of the whole machine, and its timers.
+//! A health check of a service or of the whole machine, and its timers. This module does no I/O.
+//!
+//! A check gets its status in one of two ways. For a *TTL check*, the service sends *heartbeats*,
+//! and the check becomes critical if they stop. For a *probe*, the agent contacts the service at an
+//! interval. In addition, an operator can take a service out of its group with a *maintenance*
+//! check, which is always critical.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,8 +16,8 @@ use crate::health::{HealthProbe, HealthStatus, Thresholds};
 
 /// Consul's default limit of a check's output, in bytes.
 pub(crate) const OUTPUT_LEN_MAX: usize = 4_096;
-/// How far overdue a saved status may be. This covers the interval at which heartbeats are saved,
-/// plus a restart that takes as long as the agent's lease lasts.
+/// The time by which a saved status may be overdue. This covers the interval at which heartbeats
+/// are saved, plus a restart that takes as long as the agent's lease lasts.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 
 /// The source of a definition, which decides whether a reload may remove it.
@@ -34,6 +39,7 @@ pub(crate) struct CheckDefinition {
     pub name: String,
     pub notes: String,
     pub kind: CheckKind,
+    /// Longer output is cut to this many bytes.
     pub output_len_max: usize,
     /// The service is deregistered once the check has been critical for this long.
     pub deregister_after: Option<Duration>,
@@ -41,17 +47,14 @@ pub(crate) struct CheckDefinition {
     pub source: DefinitionSource,
 }
 
+/// The way in which a check gets its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum CheckKind {
     /// The service reports its status, and is critical after this long without a report.
     Ttl(Duration),
-    Probe {
-        probe: HealthProbe,
-        interval: Duration,
-        timeout: Duration,
-        thresholds: Thresholds,
-    },
+    /// The agent sends the probe, and waits for `interval` after each result.
+    Probe { probe: HealthProbe, interval: Duration, timeout: Duration, thresholds: Thresholds },
     /// Always critical.
     Maintenance,
 }
@@ -66,13 +69,17 @@ pub(crate) struct LocalCheck {
     pub output: String,
     /// The time of the last result. Only a restart relies on the wall clock.
     reported_at: SystemTime,
+    /// The time at which a TTL check becomes critical without another heartbeat.
     #[serde(skip)]
     expires_at: Option<Instant>,
+    /// The start of the timer for `deregister_after`: the last change of the status, or the time at
+    /// which the check began to run.
     #[serde(skip, default = "Instant::now")]
     status_since: Instant,
 }
 
 impl LocalCheck {
+    /// Creates a check with an initial status. Its TTL, if it has one, starts now.
     pub fn new(definition: CheckDefinition, status: HealthStatus) -> Self {
         let mut check = Self {
             definition: Arc::new(definition),
@@ -96,9 +103,13 @@ impl LocalCheck {
 
     /// Returns when a TTL check was last registered or updated. A probe has no heartbeats.
     pub(super) fn last_heartbeat(&self) -> Option<SystemTime> {
-        matches!(self.definition.kind, CheckKind::Ttl(_)).then_some(self.reported_at)
+        match self.definition.kind {
+            CheckKind::Ttl(_) => Some(self.reported_at),
+            CheckKind::Probe { .. } | CheckKind::Maintenance => None,
+        }
     }
 
+    /// Returns the part of the check that is published. `is_of_node` marks a check of the machine.
     pub fn summary(&self, is_of_node: bool) -> CheckSummary {
         let CheckDefinition { id, name, notes, kind, .. } = &*self.definition;
         let kind = match kind {
@@ -118,13 +129,18 @@ impl LocalCheck {
     }
 
     /// Takes over the state of the check that this one replaces, which makes registering
-    /// idempotent. A request restarts the TTL, but reloading an unchanged file does not.
+    /// idempotent.
     pub(super) fn inherit(&mut self, old: &Self) {
-        if self.definition == old.definition && self.definition.source != DefinitionSource::Request
-        {
-            return self.clone_from(old);
+        // A request restarts the TTL, but reloading an unchanged file does not.
+        let is_unchanged = self.definition == old.definition;
+        if is_unchanged && self.definition.source != DefinitionSource::Request {
+            self.clone_from(old);
+            return;
         }
-        if self.definition == old.definition || old.is_maintenance() {
+
+        // Keeping the allocation keeps the probe task running. A maintenance check keeps its first
+        // definition, with the reason in its notes.
+        if is_unchanged || old.is_maintenance() {
             self.definition = old.definition.clone();
         }
         self.status = old.status;
@@ -142,9 +158,11 @@ impl LocalCheck {
 
     /// Makes a TTL check critical if its time is up. Returns whether the status has changed.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
-        if self.expires_at.take_if(|expires_at| *expires_at <= now).is_none() {
+        if self.expires_at.is_none_or(|expires_at| now < expires_at) {
             return false;
         }
+        self.expires_at = None;
+
         let last = match self.output.as_str() {
             "" => String::new(),
             output => format!(" (last output before timeout follows): {output}"),
@@ -154,9 +172,8 @@ impl LocalCheck {
 
     /// Returns whether the check has been critical for so long that its service is deregistered.
     pub(super) fn is_abandoned(&self, now: Instant) -> bool {
-        let is_due = |after| now.duration_since(self.status_since) >= after;
-        self.status == HealthStatus::Critical
-            && self.definition.deregister_after.is_some_and(is_due)
+        let Some(limit) = self.definition.deregister_after else { return false };
+        self.status == HealthStatus::Critical && now.duration_since(self.status_since) >= limit
     }
 
     /// Restarts the deregistration timer, because the check could not run until now.
@@ -176,30 +193,35 @@ impl LocalCheck {
     /// Resumes a check that was read from the file. A recent status is kept, so that a restart of
     /// the agent causes no gap. An old one is dropped, so that a reboot lists no dead service.
     pub(super) fn resume(&mut self) {
-        let age = self.reported_at.elapsed().unwrap_or_default();
-        let validity = match self.definition.kind {
-            _ if self.status == HealthStatus::Critical => return,
+        if self.status == HealthStatus::Critical {
+            return;
+        }
+        let period = match self.definition.kind {
             CheckKind::Ttl(ttl) => ttl,
             CheckKind::Probe { interval, .. } => interval,
             CheckKind::Maintenance => return,
         };
-        match (validity.saturating_add(RESTART_GRACE).checked_sub(age), &self.definition.kind) {
-            (Some(left), CheckKind::Ttl(ttl)) => {
-                self.expires_at = Instant::now().checked_add(left.min(*ttl))
-            }
-            (Some(_), _) => {}
-            (None, _) => {
-                _ = self
-                    .set(HealthStatus::Critical, "There has been no result since the agent started")
-            }
+
+        let age = self.reported_at.elapsed().unwrap_or_default();
+        let Some(time_left) = period.saturating_add(RESTART_GRACE).checked_sub(age) else {
+            self.set(HealthStatus::Critical, "There has been no result since the agent started");
+            return;
+        };
+
+        // The grace must not give the service more than one TTL for its next heartbeat.
+        if let CheckKind::Ttl(ttl) = self.definition.kind {
+            self.expires_at = Instant::now().checked_add(time_left.min(ttl));
         }
     }
 
+    /// Sets the status and the output. Returns whether the status has changed.
     fn set(&mut self, status: HealthStatus, output: &str) -> bool {
-        self.output =
-            output[..output.floor_char_boundary(self.definition.output_len_max)].to_owned();
-        let has_changed = std::mem::replace(&mut self.status, status) != status;
+        let len = output.floor_char_boundary(self.definition.output_len_max);
+        self.output = output[..len].to_owned();
+
+        let has_changed = self.status != status;
         if has_changed {
+            self.status = status;
             self.status_since = Instant::now();
             tracing::info!(
                 output = ?self.output,

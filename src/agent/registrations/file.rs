@@ -1,4 +1,12 @@
-//! The registrations file. It contains access tokens, so only its owner may read it.
+//! The file in which the registrations of this machine survive a restart of the agent (protocol
+//! G6).
+//!
+//! The file is one JSON document with all registrations, and with the ids of the leases that
+//! publish them. A restarted agent resumes those leases, so that its services never leave the
+//! catalog. The file contains access tokens, so only its owner may read it.
+//!
+//! Two more files are beside it: `FILE.lock`, which the running agent keeps locked, and briefly
+//! `FILE.new`, the next version.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -44,6 +52,7 @@ pub(super) struct SavedLease {
 #[derive(Debug)]
 pub(crate) struct RegistrationFile {
     path: PathBuf,
+    /// The lock file, once this agent has locked it. Closing it releases the lock.
     lock: Option<File>,
 }
 
@@ -55,11 +64,15 @@ impl RegistrationFile {
         chosen: Option<&Path>,
         port: SocketAddr,
     ) -> Result<(Self, SavedRegistrations), String> {
-        let mut file =
-            Self { path: chosen.map_or_else(|| default_path(port), Path::to_owned), lock: None };
+        let path = match chosen {
+            Some(path) => path.to_owned(),
+            None => default_path(port),
+        };
+        let mut file = Self { path, lock: None };
         if chosen.is_none() && !file.path.exists() {
             return Ok((file, SavedRegistrations::default()));
         }
+
         match file.read() {
             Ok(saved) => Ok((file, saved)),
             Err(error) => {
@@ -80,6 +93,8 @@ impl RegistrationFile {
     }
 
     fn read(&mut self) -> io::Result<SavedRegistrations> {
+        // A full or read-only disk must not keep the agent from starting. Each save tries to take
+        // the lock again.
         match self.lock() {
             Err(error) if is_unwritable(&error) => {
                 let path = self.path.display();
@@ -87,6 +102,7 @@ impl RegistrationFile {
             }
             result => result?,
         }
+
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             result => result?,
@@ -94,12 +110,14 @@ impl RegistrationFile {
         if bytes.is_empty() {
             return Ok(SavedRegistrations::default());
         }
+
         let mut saved: SavedRegistrations = serde_json::from_slice(&bytes).map_err(|reason| {
             io::Error::other(format!(
                 "it is damaged, or from a later release ({reason}). Move it away and restart the \
                  services of this machine, so that they register again"
             ))
         })?;
+
         // The original of a copied file may still be in use. Two agents with the same lease would
         // delete each other's members.
         if self.lock.is_none() || saved.origin != self.origin()? {
@@ -118,37 +136,45 @@ impl RegistrationFile {
 
     fn write(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> io::Result<()> {
         self.lock()?;
-        let new = self.path.with_added_extension("new");
-        // A file that is left over might have other permissions, or be somebody's symbolic link.
-        match fs::remove_file(&new) {
+
+        // The new version is created exclusively, because a file that is left over might have other
+        // permissions, or be somebody's symbolic link.
+        let new_path = self.path.with_added_extension("new");
+        match fs::remove_file(&new_path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(&SavedRegistrations {
-            rows,
-            leases,
-            origin: self.origin()?,
-        })?)?;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new_path)?;
+
+        let saved = SavedRegistrations { rows, leases, origin: self.origin()? };
+        file.write_all(&serde_json::to_vec(&saved)?)?;
         file.sync_all()?;
-        fs::rename(&new, &self.path)?;
-        File::open(parent(&self.path))?.sync_all()
+
+        // The rename is durable only once the directory is synced.
+        fs::rename(&new_path, &self.path)?;
+        sync_parent(&self.path)
     }
 
+    /// Takes the lock, unless this agent has it. The lock is on a separate file, because each save
+    /// replaces the main file.
     fn lock(&mut self) -> io::Result<()> {
         if self.lock.is_some() {
             return Ok(());
         }
-        // The rename would replace a device such as /dev/null.
+
+        // A save would replace a device such as /dev/null.
         if self.path.exists() && !self.path.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }
+
+        // An existing lock file can be locked even on a disk that cannot be written.
         create_directory(parent(&self.path))?;
         let path = self.path.with_added_extension("lock");
         let lock = match File::options().append(true).create(true).mode(0o600).open(&path) {
             Err(error) if is_unwritable(&error) && path.exists() => File::open(path)?,
             result => result?,
         };
+
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another agent is using it"),
             TryLockError::Error(error) => error,
@@ -167,20 +193,31 @@ fn is_unwritable(error: &io::Error) -> bool {
 }
 
 fn default_path(port: SocketAddr) -> PathBuf {
-    let state =
-        std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let state =
-        state.unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".local/state"));
-    state.join(format!("quorate/agent-{}-{}.json", port.ip(), port.port()))
+    let state_home = match std::env::var_os("XDG_STATE_HOME").map(PathBuf::from) {
+        Some(path) if path.is_absolute() => path,
+        Some(_) | None => std::env::home_dir().unwrap_or_default().join(".local/state"),
+    };
+    state_home.join(format!("quorate/agent-{}-{}.json", port.ip(), port.port()))
 }
 
+/// Returns the directory that contains a path, which is `.` for a bare file name.
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        Some(_) | None => Path::new("."),
+    }
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?.sync_all()
 }
 
 /// Creates a directory and its missing ancestors, so that they survive a power failure.
 fn create_directory(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect::<Vec<_>>();
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    missing.into_iter().try_for_each(|created| File::open(parent(created))?.sync_all())
+    for created in missing {
+        sync_parent(created)?;
+    }
+    Ok(())
 }

@@ -1,5 +1,8 @@
 //! The services and checks that are registered on this machine (protocol G6 and G7).
 //!
+//! A program registers its service with the agent once. The agent saves the registration, runs its
+//! health checks, and keeps the service in its group for as long as no check is critical.
+//!
 //! - [`check`], [`registration`]: a check, and a service with its checks
 //! - [`permissions`]: the rights of an access token, as reported by the servers
 //! - [`room`]: the limits on registrations, and the ids that a new one may evict

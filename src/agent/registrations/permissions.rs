@@ -1,4 +1,15 @@
 //! The rights of a client, and the reasons why its request can fail (protocol G7).
+//!
+//! The agent cannot judge an access token itself, so it asks a server. Registrations should keep
+//! working during an outage, so there are two ways to have the right to a registration:
+//!
+//! - The client *owns* it: the registration was made with the same access token, and is not
+//!   *suspended*, which means that the servers have not rejected that access token since. This
+//!   needs no server.
+//! - A server has confirmed that the client may write the registration's *scope*. That is the name
+//!   of the service, or the key `_node/NAME` for a check of the whole machine.
+//!
+//! A registration that no server has authorised yet is *provisional*, and only its owner sees it.
 
 use quorate_api::{Code, CredentialBody, Group, IdentError};
 use quorate_client::{AccessToken, Call, Cause, Client};
@@ -64,19 +75,25 @@ impl LocalRights {
     /// Fails unless the credential may write a [`LocalRegistration::scope`].
     fn check_write(&self, scope: &str) -> Result<(), String> {
         let Self { credential, machine_key } = self;
-        match scope {
-            "" if credential.may_write(machine_key) => Ok(()),
-            "" => Err(format!(
+        if credential.may_write(self.key_of(scope)) {
+            Ok(())
+        } else if scope.is_empty() {
+            Err(format!(
                 "a check of the whole machine needs an access token from `quorate credential new \
                  NAME --write-exact {machine_key}`"
-            )),
-            group if credential.may_write(group) => Ok(()),
-            group => Err(format!("this credential may not write {group:?}")),
+            ))
+        } else {
+            Err(format!("this credential may not write {scope:?}"))
         }
     }
 
     fn may_read(&self, scope: &str) -> bool {
-        self.credential.may_read_group(if scope.is_empty() { &self.machine_key } else { scope })
+        self.credential.may_read_group(self.key_of(scope))
+    }
+
+    /// Returns the key whose permissions apply to a scope. The empty scope is the machine.
+    fn key_of<'a>(&'a self, scope: &'a str) -> &'a str {
+        if scope.is_empty() { &self.machine_key } else { scope }
     }
 }
 
@@ -91,41 +108,38 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
+    /// Returns a client whose rights are not known.
     pub fn unverified(token: &AccessToken) -> Self {
         Self { token: token.clone(), rights: None, is_operator: false }
     }
 
     /// Asks the servers for the rights of an access token. Fails only if all servers that respond
-    /// reject it, or deny that it may write one of the `scopes`.
+    /// reject it, or deny that it may write one of the `scopes`. If no server responds, the result
+    /// is unverified.
     pub async fn verify(
         client: &Client,
         config: &Config,
         token: &AccessToken,
         scopes: &[String],
     ) -> Result<Self, RegistrationError> {
-        let call = Call::checked_credential(|rights| {
-            if rights.name.is_none() && config.has_certificate {
-                return Err(
-                    "the servers do not require access tokens, so every client would write \
-                     under the agent's certificate. Start the servers with --credentials"
-                        .to_owned(),
-                );
-            }
-            let rights = LocalRights::new(rights.clone(), config);
-            scopes.iter().try_for_each(|scope| rights.check_write(scope))
-        });
-        match client.without_retries().call(call.with_access_token(token)).await {
-            Ok(rights) => Ok(Self {
-                rights: Some(LocalRights::new(rights, config)),
-                ..Self::unverified(token)
-            }),
-            Err(error) => match error.cause() {
-                Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
-                    Err(RegistrationError::Forbidden(detail.trim_end_matches('.').to_owned()))
+        let call =
+            Call::checked_credential(|credential| check_credential(credential, config, scopes));
+        let rights = match client.without_retries().call(call.with_access_token(token)).await {
+            Ok(credential) => LocalRights::new(credential, config),
+            Err(error) => {
+                if let Some(Cause::Rejected {
+                    code: Code::Unauthorized | Code::Forbidden,
+                    detail,
+                }) = error.cause()
+                {
+                    return Err(RegistrationError::Forbidden(
+                        detail.trim_end_matches('.').to_owned(),
+                    ));
                 }
-                Some(_) | None => Ok(Self::unverified(token)),
-            },
-        }
+                return Ok(Self::unverified(token));
+            }
+        };
+        Ok(Self { rights: Some(rights), ..Self::unverified(token) })
     }
 
     /// Returns whether the client may use a registration without asking a server.
@@ -156,9 +170,12 @@ impl Requester {
         &self,
         registration: &LocalRegistration,
     ) -> Result<(), RegistrationError> {
+        if self.owns(registration) || self.is_operator {
+            return Ok(());
+        }
+
         match self.check_write(registration) {
-            _ if self.owns(registration) || self.is_operator => Ok(()),
-            // The client may not be allowed to know the name of that service.
+            // The usual error names the service, which the client may not be allowed to know.
             Err(RegistrationError::Forbidden(_)) if registration.service.is_some() => {
                 let reason = "this service id or check id belongs to a registration that this \
                               credential may not write, so a new one needs another id";
@@ -178,4 +195,23 @@ impl Requester {
         };
         rights.check_write(registration.scope()).map_err(RegistrationError::Forbidden)
     }
+}
+
+/// Judges the credential that one server has reported for an access token.
+fn check_credential(
+    credential: &CredentialBody,
+    config: &Config,
+    scopes: &[String],
+) -> Result<(), String> {
+    if credential.name.is_none() && config.has_certificate {
+        let reason = "the servers do not require access tokens, so every client would write under \
+                      the agent's certificate. Start the servers with --credentials";
+        return Err(reason.to_owned());
+    }
+
+    let rights = LocalRights::new(credential.clone(), config);
+    for scope in scopes {
+        rights.check_write(scope)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,13 @@
 //! Keeps the healthy services of one access token in their groups (protocol G6).
+//!
+//! The table of registrations yields the *wanted* members. Each access token has one publisher,
+//! which holds that token's members under one lease. Whenever the wanted members change, the
+//! publisher leaves those that are no longer wanted, and joins those that are new or have changed.
+//!
+//! The client's [`Lease`] renews itself, and restores the memberships that the servers lose. But
+//! the lease may also hold a membership that the publisher does not know, after a request with an
+//! unknown outcome or a restart of the agent. So the publisher periodically lists the entries of
+//! its lease, and deletes the unwanted ones. This is called *anti-entropy*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +30,10 @@ const LEASE_TTL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The mean time between two comparisons of the lease's entries with the wanted members.
 const ANTI_ENTROPY_PERIOD: Duration = Duration::from_secs(30);
+/// The interval at which the id of the lease is compared with the saved one.
+const LEASE_ID_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent joins or leaves.
 const CONCURRENCY: usize = 16;
-
-/// The memberships of one access token.
-///
-/// The lease restores missing memberships and their metadata. A membership that should be gone can
-/// result from a request with an unknown outcome or from a restart of the agent. Anti-entropy
-/// removes such memberships.
-struct MemberPublisher<'a> {
-    client: Client,
-    token: AccessToken,
-    lease: &'a Lease,
-    wanted: watch::Receiver<Arc<WantedMembers>>,
-    /// The memberships that the lease restores, each with the metadata that it is known to have.
-    joined: BTreeMap<InstanceKey, (GrantedEntry, Option<Meta>)>,
-}
 
 /// Publishes the members of an access token, until it has none. The lease is never revoked: the
 /// next incarnation of the agent, or another access token, takes its members over without a gap.
@@ -47,36 +44,26 @@ pub(super) async fn publish(
     leases: watch::Sender<Vec<SavedLease>>,
 ) {
     let client = client.with_access_token(&token);
-    let saved_id =
-        || leases.borrow().iter().find(|saved| saved.token == token).map(|saved| saved.id.clone());
-    let save_id = |id: Option<LeaseId>| {
-        if saved_id() != id {
-            leases.send_modify(|leases| {
-                leases.retain(|saved| saved.token != token);
-                leases.extend(id.map(|id| SavedLease { token: token.clone(), id }));
-            });
-        }
-    };
+    let previous_id = saved_lease_id(&leases, &token);
+    let lease = acquire_lease(&client, previous_id, || any_member(&wanted, &token)).await;
 
-    if let Some(lease) = &acquire_lease(&client, saved_id(), || any_member(&wanted, &token)).await {
-        let follow_replacements = async {
-            loop {
-                save_id(Some(lease.id()));
-                sleep(RETRY_PAUSE).await;
-            }
+    if let Some(lease) = &lease {
+        let publisher = MemberPublisher {
+            client,
+            token: token.clone(),
+            lease,
+            wanted,
+            joined: BTreeMap::new(),
         };
         tokio::select! {
-            () = MemberPublisher {
-                client,
-                token: token.clone(),
-                lease,
-                wanted,
-                joined: BTreeMap::new(),
-            }.run() => {}
-            () = follow_replacements => {}
+            () = publisher.run() => {}
+            () = keep_saving_lease_id(&leases, &token, lease) => {}
         }
     }
-    save_id(None);
+
+    // Dropping the lease stops its renewals, so it expires with whatever it still holds.
+    drop(lease);
+    save_lease_id(&leases, &token, None);
 }
 
 /// Resumes the lease of the agent's previous incarnation, because a full registry would not grant a
@@ -90,53 +77,113 @@ async fn acquire_lease(
         match client.resume_membership_lease(id, LEASE_TTL).await {
             Ok(lease) => return Some(lease),
             Err(error) if is_final(&error) => break,
-            Err(error) => report(any_member().as_ref(), &error),
+            Err(error) => log_failure(any_member().as_ref(), &error),
         }
         sleep(jittered(RETRY_PAUSE)).await;
     }
-    loop {
-        let example = any_member()?;
+
+    while let Some(member) = any_member() {
         match client.membership_lease(LEASE_TTL).await {
             Ok(lease) => return Some(lease),
-            Err(error) => report(Some(&example), &error),
+            Err(error) => log_failure(Some(&member), &error),
         }
         sleep(jittered(RETRY_PAUSE)).await;
+    }
+    None
+}
+
+/// Keeps the saved id up to date, because a [`Lease`] replaces itself when it is lost. Never
+/// returns.
+async fn keep_saving_lease_id(
+    leases: &watch::Sender<Vec<SavedLease>>,
+    token: &AccessToken,
+    lease: &Lease,
+) {
+    loop {
+        save_lease_id(leases, token, Some(lease.id()));
+        sleep(LEASE_ID_PERIOD).await;
     }
 }
 
+fn saved_lease_id(leases: &watch::Sender<Vec<SavedLease>>, token: &AccessToken) -> Option<LeaseId> {
+    leases.borrow().iter().find(|saved| saved.token == *token).map(|saved| saved.id.clone())
+}
+
+/// Sets or removes the lease of an access token. A change makes the registrar write its file.
+fn save_lease_id(
+    leases: &watch::Sender<Vec<SavedLease>>,
+    token: &AccessToken,
+    id: Option<LeaseId>,
+) {
+    if saved_lease_id(leases, token) == id {
+        return;
+    }
+    leases.send_modify(|leases| {
+        leases.retain(|saved| saved.token != *token);
+        if let Some(id) = id {
+            leases.push(SavedLease { token: token.clone(), id });
+        }
+    });
+}
+
+/// The memberships of one access token.
+struct MemberPublisher<'a> {
+    client: Client,
+    token: AccessToken,
+    lease: &'a Lease,
+    /// The wanted members of all access tokens.
+    wanted: watch::Receiver<Arc<WantedMembers>>,
+    /// The memberships that the lease restores.
+    joined: BTreeMap<InstanceKey, JoinedMember>,
+}
+
+struct JoinedMember {
+    granted: GrantedEntry,
+    /// The metadata in the registry. It is unknown after a failed update, which may have been
+    /// applied.
+    meta: Option<Meta>,
+}
+
 impl MemberPublisher<'_> {
+    /// Follows the wanted members, until the lease is no longer needed or has to expire.
     async fn run(mut self) {
-        let mut next_comparison = Instant::now();
+        let mut next_anti_entropy = Instant::now();
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
-            let example = any_member(&self.wanted, &self.token);
-            let errors = self.leave(&wanted).await;
+            let own_member = any_member(&self.wanted, &self.token);
+
             // Only the expiry of this lease can remove a member that the access token may no longer
             // write. The next publisher moves the other members to a new lease before that.
-            let is_forbidden = |error: &Error| {
-                matches!(error.cause(), Some(Cause::Rejected { code: Code::Forbidden, .. }))
-            };
+            let errors = self.leave(&wanted).await;
             if errors.iter().any(is_forbidden) {
                 return;
             }
             let mut has_succeeded = errors.is_empty();
 
-            if example.is_none() || Instant::now() >= next_comparison {
-                let result = self
-                    .compare(&wanted)
-                    .await
-                    .inspect_err(|error| report(example.as_ref(), error));
-                if example.is_none() && result.as_ref().err().is_none_or(is_final) {
+            // Anti-entropy also runs before the publisher ends, which it does when it has no member
+            // left and another attempt would not help.
+            if own_member.is_none() || Instant::now() >= next_anti_entropy {
+                let mut should_retry = false;
+                if let Err(error) = self.delete_unwanted_entries(&wanted).await {
+                    log_failure(own_member.as_ref(), &error);
+                    has_succeeded = false;
+                    should_retry = !is_final(&error);
+                }
+                if own_member.is_none() && !should_retry {
                     return;
                 }
-                has_succeeded &= result.is_ok();
-                next_comparison = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
+                next_anti_entropy = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
             }
+
             has_succeeded &= self.join(&wanted).await;
+
+            // A failed request has an unknown outcome, so the retry includes anti-entropy.
             if !has_succeeded {
-                next_comparison = next_comparison.min(Instant::now() + jittered(RETRY_PAUSE));
+                next_anti_entropy = next_anti_entropy.min(Instant::now() + jittered(RETRY_PAUSE));
             }
-            if let Ok(Err(_)) = timeout_at(next_comparison, self.wanted.changed()).await {
+
+            // The channel closes when the agent stops.
+            if let Ok(Err(_closed)) = timeout_at(next_anti_entropy, self.wanted.changed()).await {
                 return;
             }
         }
@@ -145,73 +192,101 @@ impl MemberPublisher<'_> {
     /// Releases the members that this access token no longer has. Returns the failures.
     async fn leave(&mut self, wanted: &WantedMembers) -> Vec<Error> {
         let is_own =
-            |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
+            |key: &InstanceKey| wanted.get(key).is_some_and(|member| member.token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
-        let lease = self.lease;
+
         let mut errors = Vec::new();
         for batch in unwanted.chunks(CONCURRENCY) {
-            let leaves = batch.iter().map(|(key, (granted, _))| async move {
-                if wanted.contains_key(key) {
-                    lease.forget(granted);
-                    return None;
-                }
-                lease.release(granted).await.inspect_err(|error| report(Some(key), error)).err()
-            });
-            errors.extend(join_all(leaves).await.into_iter().flatten());
+            let leaves = batch.iter().map(|(key, joined)| self.leave_one(key, joined, wanted));
+            errors.extend(join_all(leaves).await.into_iter().filter_map(Result::err));
         }
         errors
     }
 
+    async fn leave_one(
+        &self,
+        key: &InstanceKey,
+        joined: &JoinedMember,
+        wanted: &WantedMembers,
+    ) -> Result<(), Error> {
+        // The member now belongs to another access token, whose publisher takes it over without a
+        // gap.
+        if wanted.contains_key(key) {
+            self.lease.forget(&joined.granted);
+            return Ok(());
+        }
+
+        self.lease
+            .release(&joined.granted)
+            .await
+            .inspect_err(|error| log_failure(Some(key), error))?;
+        Ok(())
+    }
+
     /// Joins the members that are new or have changed. Returns whether all have joined.
     async fn join(&mut self, wanted: &WantedMembers) -> bool {
-        let is_published =
-            |key, meta| self.joined.get(key).is_some_and(|(_, known)| known.as_ref() == Some(meta));
-        let pending = wanted
-            .iter()
-            .filter(|(key, (token, meta))| *token == self.token && !is_published(*key, meta));
-        let pending = pending.map(|(key, (_, meta))| (key, meta)).collect::<Vec<_>>();
+        let mut pending = Vec::new();
+        for (key, member) in wanted {
+            let published = self.joined.get(key).and_then(|joined| joined.meta.as_ref());
+            if member.token == self.token && published != Some(&member.meta) {
+                pending.push((key, &member.meta));
+            }
+        }
 
         let mut has_succeeded = true;
         for batch in pending.chunks(CONCURRENCY) {
-            let joins = batch.iter().map(|(key, meta)| self.lease.join(&key.0, &key.1, *meta));
-            for (&(key, meta), result) in batch.iter().zip(join_all(joins).await) {
+            let joins =
+                batch.iter().map(|((group, member), meta)| self.lease.join(group, member, *meta));
+            let results = join_all(joins).await;
+            for (&(key, meta), result) in batch.iter().zip(results) {
                 match result {
                     Ok(granted) => {
-                        _ = self.joined.insert(key.clone(), (granted, Some(meta.clone())))
+                        let joined = JoinedMember { granted, meta: Some(meta.clone()) };
+                        self.joined.insert(key.clone(), joined);
                     }
                     Err(error) => {
-                        report(Some(key), &error);
-                        self.joined.entry(key.clone()).and_modify(|(_, known)| *known = None);
+                        log_failure(Some(key), &error);
+                        if let Some(joined) = self.joined.get_mut(key) {
+                            joined.meta = None;
+                        }
                         has_succeeded = false;
                     }
                 }
             }
+
             // A service that has failed meanwhile must not wait for many slow joins.
             if self.wanted.has_changed().unwrap_or(true) {
-                return has_succeeded && pending.len() <= CONCURRENCY;
+                let was_only_batch = pending.len() <= CONCURRENCY;
+                return has_succeeded && was_only_batch;
             }
         }
         has_succeeded
     }
 
-    /// Deletes the lease's unwanted entries.
-    async fn compare(&self, wanted: &WantedMembers) -> Result<(), Error> {
+    /// Runs anti-entropy once.
+    async fn delete_unwanted_entries(&self, wanted: &WantedMembers) -> Result<(), Error> {
         for entry in self.lease.reconcile().await? {
             let Holder::Member(group, member) = entry.holder else { continue };
-            let key = (group, member);
-            if !wanted.contains_key(&key) {
-                self.client.leave(key.0, key.1, entry.token).await?;
+            if !wanted.contains_key(&(group.clone(), member.clone())) {
+                self.client.leave(group, member, entry.token).await?;
             }
         }
         Ok(())
     }
 }
 
+/// Returns one wanted member of an access token, if it has any. Log lines name it as an example.
 fn any_member(
     wanted: &watch::Receiver<Arc<WantedMembers>>,
     token: &AccessToken,
 ) -> Option<InstanceKey> {
-    wanted.borrow().iter().find(|(_, (owner, _))| owner == token).map(|(key, _)| key.clone())
+    let wanted = wanted.borrow();
+    let (key, _) = wanted.iter().find(|(_, member)| member.token == *token)?;
+    Some(key.clone())
+}
+
+fn is_forbidden(error: &Error) -> bool {
+    matches!(error.cause(), Some(Cause::Rejected { code: Code::Forbidden, .. }))
 }
 
 /// Returns whether the servers have rejected a request, so that repeating it would not help.
@@ -219,7 +294,7 @@ fn is_final(error: &Error) -> bool {
     matches!(error.cause(), None | Some(Cause::Rejected { .. }))
 }
 
-fn report(key: Option<&InstanceKey>, error: &Error) {
+fn log_failure(key: Option<&InstanceKey>, error: &Error) {
     let (group, member) = key.map(|(group, member)| (group.as_str(), member.as_str())).unzip();
     tracing::warn!(
         group,

@@ -3,6 +3,10 @@
 //! A request only changes the table. Each task reconciles its own state with the table, so a client
 //! that disconnects leaves nothing half done, and a slow disk delays neither checks nor registry
 //! updates.
+//!
+//! [`Registrar::run`] lists the tasks. Every change of the table raises its *version*, which wakes
+//! the tasks that depend on the table. A request then waits until the file has reached that
+//! version.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,9 +34,11 @@ use crate::metrics::Metrics;
 const TICK: Duration = Duration::from_millis(100);
 /// The period in which the times of the last results are saved.
 const SAVE_PERIOD: Duration = Duration::from_secs(5);
+/// The longest time for which a response waits until its change is durable.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a response waits until the catalog shows its change.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two attempts to authorise provisional registrations.
 const AUTHORISE_PERIOD: Duration = Duration::from_millis(500);
 /// The mean time between two confirmations of an access token.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(6);
@@ -47,11 +53,25 @@ pub(crate) struct Registrar {
     table: Mutex<RegistrationTable>,
     /// The number of changes so far. It is raised while the table is locked.
     version: watch::Sender<u64>,
-    /// The version that the last attempt to save has covered, and the result.
-    saved: watch::Sender<(u64, Result<(), String>)>,
+    saved: watch::Sender<SaveAttempt>,
+    /// The members that should be in the registry, for the publishers.
     wanted: watch::Sender<Arc<WantedMembers>>,
     /// The leases that the publishers use, or are about to resume.
     leases: watch::Sender<Vec<SavedLease>>,
+}
+
+/// The last attempt to save the table.
+#[derive(Debug)]
+struct SaveAttempt {
+    /// The attempt has included all changes up to this version.
+    version: u64,
+    result: Result<(), String>,
+}
+
+/// The task that runs an HTTP or TCP check.
+struct RunningProbe {
+    definition: Arc<CheckDefinition>,
+    task: AbortHandle,
 }
 
 /// The interface for requests.
@@ -68,7 +88,7 @@ impl Registrar {
             config,
             catalog,
             version: watch::Sender::new(0),
-            saved: watch::Sender::new((0, Ok(()))),
+            saved: watch::Sender::new(SaveAttempt { version: 0, result: Ok(()) }),
             wanted: watch::Sender::default(),
             leases: watch::Sender::new(saved.leases),
         }
@@ -96,15 +116,18 @@ impl Registrar {
     ) -> Result<(), RegistrationError> {
         let (result, touched) = self.update(change);
         let Some(touched) = touched else { return result };
-        tokio::join!(self.wait_saved(), timeout(CATALOG_TIMEOUT, self.wait_listed(&touched))).0
+
+        let listed = timeout(CATALOG_TIMEOUT, self.wait_listed(&touched));
+        let (saved, _) = tokio::join!(self.wait_saved(), listed);
+        saved
     }
 
     /// Waits until all changes so far are durable.
     pub async fn wait_saved(&self) -> Result<(), RegistrationError> {
         let version = self.version();
         let mut saved = self.saved.subscribe();
-        match timeout(SAVE_TIMEOUT, saved.wait_for(|(saved, _)| *saved >= version)).await {
-            Ok(Ok(saved)) => saved.1.clone().map_err(RegistrationError::Unsaved),
+        match timeout(SAVE_TIMEOUT, saved.wait_for(|attempt| attempt.version >= version)).await {
+            Ok(Ok(attempt)) => attempt.result.clone().map_err(RegistrationError::Unsaved),
             _ => Err(RegistrationError::Unsaved(
                 "the disk has not saved the registrations within 5 s".to_owned(),
             )),
@@ -114,16 +137,20 @@ impl Registrar {
     pub fn set_gauges(&self, metrics: &Metrics) {
         let wanted = self.wanted.borrow().clone();
         let differing = wanted.keys().filter(|key| self.differs(key, &wanted)).count();
+
         let table = self.lock();
         let suspended = table.authorised().filter(|row| !row.is_active()).count();
         let checks = table.authorised().flat_map(|row| &row.checks);
         let critical = checks.filter(|check| check.status == HealthStatus::Critical).count();
+
         metrics.unlisted_instances.set((differing + suspended) as i64);
         metrics.critical_checks.set(critical as i64);
         metrics.registrations.set(table.authorised().count() as i64);
         metrics.provisional_registrations.set(table.provisional().count() as i64);
     }
 
+    /// Waits until the catalog shows these instances as the table wants them. Gives up if the
+    /// catalog is not current, because an outage must not delay registrations.
     async fn wait_listed(&self, touched: &BTreeSet<InstanceKey>) {
         let mut changes = self.catalog.service_changes();
         while self.catalog.read().is_current() {
@@ -138,20 +165,24 @@ impl Registrar {
     /// Returns whether the catalog is known to differ from the desired state of an instance.
     fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
-        match (self.catalog.read().member(group, member), wanted.get(key)) {
-            (Ok(Some(listed)), Some((_, meta))) => !listed.is_described_by(meta),
-            (Ok(listed), expected) => listed.is_some() != expected.is_some(),
-            (Err(_), _) => false,
+        let catalog = self.catalog.read();
+        let Ok(listed) = catalog.member(group, member) else { return false };
+        match (listed, wanted.get(key)) {
+            (Some(listed), Some(wanted)) => !listed.is_described_by(&wanted.meta),
+            (Some(_), None) | (None, Some(_)) => true,
+            (None, None) => false,
         }
     }
 
-    /// Calls a function that may change the table, and wakes the tasks if it has.
+    /// Calls a function that may change the table, and wakes the tasks if it has. Returns the
+    /// function's result, and the instances that a change has affected.
     pub fn update<T>(
         &self,
         change: impl FnOnce(&mut RegistrationTable) -> T,
     ) -> (T, Option<BTreeSet<InstanceKey>>) {
         let mut table = self.lock();
         let result = change(&mut table);
+
         let touched = table.take_touched();
         if touched.is_some() {
             self.version.send_modify(|version| *version += 1);
@@ -166,6 +197,7 @@ impl Registrar {
 
 /// The tasks.
 impl Registrar {
+    /// Runs all tasks. Never returns.
     pub async fn run(self: Arc<Self>, file: RegistrationFile) {
         tokio::join!(
             self.save(file),
@@ -178,28 +210,29 @@ impl Registrar {
         );
     }
 
+    /// Writes the file whenever it is out of date. Changes during one write share the next write.
     async fn save(&self, mut file: RegistrationFile) {
         let mut changes = self.changes();
         let mut lease_changes = self.leases.subscribe();
         let mut saved_leases = lease_changes.borrow().clone();
         loop {
-            let is_refreshed = |row: &LocalRegistration| {
-                row.checks.iter().any(|it| it.status < HealthStatus::Critical)
-            };
+            // The version is read before the rows, so the file is never older than it claims.
             let version = *changes.borrow_and_update();
             let leases = lease_changes.borrow_and_update().clone();
-            let is_saved = *self.saved.borrow() == (version, Ok(())) && leases == saved_leases;
-            if !is_saved || self.lock().rows().iter().any(is_refreshed) {
+
+            if !self.is_saved(version) || leases != saved_leases || self.has_healthy_checks() {
                 saved_leases.clone_from(&leases);
                 let rows = self.lock().rows().to_vec();
                 let saving = spawn_blocking(move || (file.save(rows, leases), file));
-                let result;
-                (result, file) = saving.await.expect("saving never panics");
+                let (result, returned_file) = saving.await.expect("saving never panics");
+                file = returned_file;
+
                 if let Err(error) = &result {
                     tracing::warn!("{}", RegistrationError::Unsaved(error.clone()));
                 }
-                self.saved.send_modify(|saved| *saved = (version, result));
+                self.saved.send_replace(SaveAttempt { version, result });
             }
+
             tokio::select! {
                 _ = changes.changed() => {}
                 _ = lease_changes.changed() => {}
@@ -208,6 +241,20 @@ impl Registrar {
         }
     }
 
+    fn is_saved(&self, version: u64) -> bool {
+        let attempt = self.saved.borrow();
+        attempt.version == version && attempt.result.is_ok()
+    }
+
+    /// Returns whether any check is not critical. The time of its last result has to be saved
+    /// periodically, because a restarted agent trusts only a recent status.
+    fn has_healthy_checks(&self) -> bool {
+        let table = self.lock();
+        let mut checks = table.rows().iter().flat_map(|row| &row.checks);
+        checks.any(|check| check.status != HealthStatus::Critical)
+    }
+
+    /// Drives the timers of the checks. An agent without checks does not wake up for them.
     async fn run_timers(&self) {
         loop {
             self.wait_until(|table| table.rows().iter().any(|row| !row.checks.is_empty())).await;
@@ -216,7 +263,8 @@ impl Registrar {
         }
     }
 
-    /// Asks the servers about the access tokens of provisional registrations.
+    /// Asks the servers about the access tokens of provisional registrations, which were made while
+    /// no server responded.
     async fn authorise(&self) {
         loop {
             self.wait_until(|table| table.provisional().next().is_some()).await;
@@ -230,8 +278,11 @@ impl Registrar {
         }
     }
 
+    /// Moves the services without an address of their own when the machine's address changes.
     async fn follow_address(&self) {
-        let apply = || _ = self.update(RegistrationTable::apply_address);
+        let apply = || {
+            self.update(RegistrationTable::apply_address);
+        };
         machine::follow_address(self.client.clone(), self.config.clone(), apply).await;
     }
 
@@ -245,7 +296,9 @@ impl Registrar {
                 if self.confirm(&token, &scopes).await.is_ok() {
                     continue;
                 }
-                // The access token may have kept a part of its permissions.
+
+                // The access token may have kept a part of its permissions, so ask about each scope
+                // (a service name, or the machine) separately.
                 for scope in scopes.chunks(1) {
                     if let Err(error) = self.confirm(&token, scope).await {
                         self.update(|table| table.set_rejection(&token, scope, Some(&error)));
@@ -262,7 +315,8 @@ impl Registrar {
         token: &AccessToken,
         scopes: &[String],
     ) -> Result<(), RegistrationError> {
-        if Requester::verify(&self.client, &self.config, token, scopes).await?.rights.is_some() {
+        let requester = Requester::verify(&self.client, &self.config, token, scopes).await?;
+        if requester.rights.is_some() {
             self.update(|table| table.set_rejection(token, scopes, None));
         }
         Ok(())
@@ -272,20 +326,27 @@ impl Registrar {
     async fn run_probes(self: &Arc<Self>) {
         let mut changes = self.changes();
         let mut tasks = JoinSet::new();
-        let mut running = HashMap::<String, (Arc<CheckDefinition>, AbortHandle)>::new();
+        let mut running = HashMap::<String, RunningProbe>::new();
         loop {
+            // Keep the task of each unchanged check, and start one for each new or changed check.
             let mut outdated = std::mem::take(&mut running);
             for check in self.lock().active().flat_map(|row| &row.checks) {
-                let definition = &check.definition;
-                if outdated.get(check.id()).is_some_and(|(known, _)| Arc::ptr_eq(known, definition))
+                if let Some(probe) = outdated.get(check.id())
+                    && Arc::ptr_eq(&probe.definition, &check.definition)
                 {
                     running.extend(outdated.remove_entry(check.id()));
-                } else if matches!(definition.kind, CheckKind::Probe { .. }) {
+                } else if matches!(check.definition.kind, CheckKind::Probe { .. }) {
+                    let definition = check.definition.clone();
                     let task = tasks.spawn(self.clone().probe(definition.clone(), check.status));
-                    running.insert(check.id().to_owned(), (definition.clone(), task));
+                    running.insert(check.id().to_owned(), RunningProbe { definition, task });
                 }
             }
-            outdated.values().for_each(|(_, task)| task.abort());
+
+            // The remaining tasks belong to checks that were changed, suspended or removed.
+            for probe in outdated.values() {
+                probe.task.abort();
+            }
+
             tokio::select! {
                 _ = changes.changed() => {}
                 Some(Err(error)) = tasks.join_next() => {
@@ -295,6 +356,7 @@ impl Registrar {
         }
     }
 
+    /// Runs one check until its task is aborted, beginning with the given status.
     async fn probe(self: Arc<Self>, definition: Arc<CheckDefinition>, status: HealthStatus) {
         let CheckKind::Probe { probe, interval, timeout, thresholds } = &definition.kind else {
             return;
@@ -302,9 +364,8 @@ impl Registrar {
         let mut tracker = HealthTracker::new(*thresholds, status);
         loop {
             let result = probe.run(*timeout).await;
-            self.update(|table| {
-                table.report(&definition, tracker.record(result.status), &result.output)
-            });
+            let status = tracker.record(result.status);
+            self.update(|table| table.report(&definition, status, &result.output));
             sleep(*interval).await;
         }
     }
@@ -318,26 +379,19 @@ impl Registrar {
             self.subscribe_to_services();
             let wanted = Arc::new(self.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
+
+            // A saved lease needs a publisher even without a healthy service, because it may still
+            // hold members from before a restart.
             let leases = self.leases.borrow().clone();
-            for token in wanted
-                .values()
-                .map(|(token, _)| token)
-                .chain(leases.iter().map(|lease| &lease.token))
-            {
+            let member_tokens = wanted.values().map(|member| &member.token);
+            let lease_tokens = leases.iter().map(|lease| &lease.token);
+            for token in member_tokens.chain(lease_tokens) {
                 if running.insert(token.clone()) {
-                    let publishing = publish(
-                        self.client.clone(),
-                        token.clone(),
-                        self.wanted.subscribe(),
-                        self.leases.clone(),
-                    );
-                    let token = token.clone();
-                    tasks.spawn(async move {
-                        publishing.await;
-                        token
-                    });
+                    self.spawn_publisher(&mut tasks, token.clone());
                 }
             }
+
+            // A publisher that has ended is replaced in the next round, if it is still needed.
             tokio::select! {
                 _ = changes.changed() => {}
                 Some(token) = tasks.join_next() => {
@@ -347,9 +401,24 @@ impl Registrar {
         }
     }
 
+    /// Starts a publisher, in a task that returns the access token when the publisher ends.
+    fn spawn_publisher(&self, tasks: &mut JoinSet<AccessToken>, token: AccessToken) {
+        let publishing = publish(
+            self.client.clone(),
+            token.clone(),
+            self.wanted.subscribe(),
+            self.leases.clone(),
+        );
+        tasks.spawn(async move {
+            publishing.await;
+            token
+        });
+    }
+
+    /// Makes an on-demand catalog copy the groups of this machine's services (protocol G8).
     fn subscribe_to_services(&self) {
         let table = self.lock();
-        for (group, _) in table.authorised().filter_map(|row| row.service.as_ref()?.key().ok()) {
+        for (group, _) in table.authorised().filter_map(LocalRegistration::key) {
             self.catalog.subscribe_to_own(&group);
         }
     }

@@ -1,4 +1,12 @@
-//! One registration, and the member that represents it in the registry.
+//! One registration, and the member that represents it in the registry (protocol G6).
+//!
+//! A *registration* is a service with its checks, or one check of the whole machine (in Consul's
+//! terms, of the *node*). The service `web` at 10.0.0.5 with port 80 is published as the member
+//! `10.0.0.5:80` of the group `web`. Everything else, such as its id, its tags and its checks, goes
+//! into the member's metadata.
+//!
+//! Several service ids can have the same name, address and port. Each id is then one *instance*,
+//! and all of them share one member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -46,6 +54,7 @@ pub(crate) struct ServiceDefinition {
 }
 
 impl ServiceDefinition {
+    /// Returns the group and the member of the service. Fails if its address is not a valid member.
     pub(super) fn key(&self) -> Result<InstanceKey, IdentError> {
         let member = match &self.host {
             Host::Ip(ip) => SocketAddr::new(*ip, self.port).to_string(),
@@ -75,66 +84,18 @@ impl ServiceDefinition {
 
     /// Returns the service as the catalog would have it.
     pub fn instance(&self, config: &Config, checks: Vec<CheckSummary>) -> Option<Instance> {
-        Instance::parse(&self.name, &self.key().ok()?.1, self.instance_meta(config, checks))
+        let (group, member) = self.key().ok()?;
+        Instance::parse(&group, &member, self.instance_meta(config, checks))
     }
-}
-
-/// Groups services by their member. Returns the access token of the last service, and the metadata
-/// that each one has while it is healthy. `of_node` are the checks of the machine.
-pub(super) fn group_by_member<'a>(
-    config: &Config,
-    rows: impl Iterator<Item = &'a LocalRegistration>,
-    of_node: &[&LocalRegistration],
-    is_selected: impl Fn(&InstanceKey) -> bool,
-) -> BTreeMap<InstanceKey, (AccessToken, Vec<Value>)> {
-    let mut members = BTreeMap::<_, (AccessToken, Vec<_>)>::new();
-    for row in rows {
-        let Some(service) = &row.service else { continue };
-        let Some(key) = service.key().ok().filter(&is_selected) else { continue };
-
-        // The word "critical" is never published. It is longer than the other statuses, so a full
-        // member would seem too large as soon as its checks failed.
-        let mut checks = summaries(row, of_node, |check| !check.is_maintenance());
-        checks.iter_mut().for_each(|check| check.status = check.status.min(HealthStatus::Warning));
-
-        let (token, instances) = members.entry(key).or_default();
-        token.clone_from(&row.token);
-        instances.push(service.instance_meta(config, checks));
-    }
-    members
-}
-
-/// Returns the selected checks of the machine, followed by those of a service.
-pub(super) fn summaries(
-    row: &LocalRegistration,
-    of_node: &[&LocalRegistration],
-    is_selected: impl Fn(&&LocalCheck) -> bool,
-) -> Vec<CheckSummary> {
-    let mut summaries = Vec::new();
-    for row in of_node.iter().chain([&row]) {
-        let checks = row.checks.iter().filter(&is_selected);
-        summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
-    }
-    summaries
-}
-
-/// Combines the metadata of a member's instances, oldest first. [`Instance::expand`] reverses this.
-pub(super) fn member_meta(mut instances: Vec<Value>) -> Result<Meta, IdentError> {
-    let tags = instances.iter().filter_map(|meta| meta["tags"].as_array()).flatten();
-    let all_tags = json!(BTreeSet::from_iter(tags.filter_map(Value::as_str)));
-    let mut newest = instances.pop().expect("a member has an instance");
-    if !instances.is_empty() {
-        let own_tags = std::mem::replace(&mut newest["tags"], all_tags);
-        newest[SharedMember::KEY] = json!(SharedMember { own_tags, others: instances });
-    }
-    newest.to_string().parse()
 }
 
 /// A service with its checks, or one check of the whole machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LocalRegistration {
+    /// `None` for a check of the machine, which is then the only item in `checks`.
     pub service: Option<Arc<ServiceDefinition>>,
     pub checks: Vec<LocalCheck>,
+    /// The access token that made the registration, and with which the service is published.
     #[serde(
         rename = "access_token",
         serialize_with = "write_token",
@@ -146,7 +107,7 @@ pub(crate) struct LocalRegistration {
     /// True while the servers reject the access token.
     #[serde(default)]
     pub is_suspended: bool,
-    /// The result of [`LocalRegistration::measure`].
+    /// The estimated memory in bytes, as of the last [`LocalRegistration::update_cost`].
     #[serde(skip)]
     pub(super) cost: usize,
 }
@@ -154,6 +115,11 @@ pub(crate) struct LocalRegistration {
 impl LocalRegistration {
     pub fn service_id(&self) -> Option<&str> {
         self.service.as_ref().map(|service| service.id.as_str())
+    }
+
+    /// Returns the group and the member of the service, if there is a service with a valid member.
+    pub(super) fn key(&self) -> Option<InstanceKey> {
+        self.service.as_ref()?.key().ok()
     }
 
     /// Returns the group that a client needs permission for, or an empty text for the machine.
@@ -175,12 +141,12 @@ impl LocalRegistration {
         !self.is_provisional && (!self.is_suspended || !self.needs_token())
     }
 
-    /// Returns false for a machine's check from a file. It is published with the access tokens of
-    /// the services, so its own only decides who may change it without a server.
+    /// Returns whether the registration depends on its access token. Only a machine's check from a
+    /// file does not. Such a check is published with the access tokens of the services, so its own
+    /// access token only decides who may change it without a server.
     pub(super) fn needs_token(&self) -> bool {
-        let is_requested =
-            |check: &LocalCheck| check.definition.source == DefinitionSource::Request;
-        self.service.is_some() || self.checks.iter().any(is_requested)
+        self.service.is_some()
+            || self.checks.iter().any(|check| check.definition.source == DefinitionSource::Request)
     }
 
     pub(super) fn is_critical(&self) -> bool {
@@ -206,16 +172,20 @@ impl LocalRegistration {
     }
 
     /// Estimates the memory that the registration needs, in bytes.
-    pub(super) fn measure(&mut self) {
-        let of_check = |check: &LocalCheck| match check.definition.kind {
-            CheckKind::Ttl(_) => text_cost(&check.definition) + OUTPUT_LEN_MAX,
-            CheckKind::Probe { .. } => text_cost(&check.definition) + PROBE_BYTES,
-            // An operator must be able to drain a service of an agent that is full.
-            CheckKind::Maintenance => 0,
+    pub(super) fn update_cost(&mut self) {
+        self.cost = match &self.service {
+            Some(service) => REGISTRATION_BYTES + text_cost(service),
+            None => 0,
         };
-        let of_service =
-            self.service.as_ref().map_or(0, |service| REGISTRATION_BYTES + text_cost(service));
-        self.cost = of_service + self.checks.iter().map(of_check).sum::<usize>();
+
+        for check in &self.checks {
+            self.cost += match check.definition.kind {
+                CheckKind::Ttl(_) => text_cost(&check.definition) + OUTPUT_LEN_MAX,
+                CheckKind::Probe { .. } => text_cost(&check.definition) + PROBE_BYTES,
+                // An operator must be able to drain a service of an agent that is full.
+                CheckKind::Maintenance => 0,
+            };
+        }
     }
 }
 
@@ -223,6 +193,78 @@ fn text_cost(definition: &impl Serialize) -> usize {
     TEXT_FACTOR * json!(definition).to_string().len()
 }
 
+/// The services that share one member.
+#[derive(Default)]
+pub(super) struct MemberServices {
+    /// The access token of the newest service.
+    pub token: AccessToken,
+    /// The metadata that each service has while it is healthy, oldest first.
+    pub instances: Vec<Value>,
+}
+
+/// Groups services, which are given oldest first, by their member. `node_rows` are the checks of
+/// the machine.
+pub(super) fn group_by_member<'a>(
+    config: &Config,
+    rows: impl Iterator<Item = &'a LocalRegistration>,
+    node_rows: &[&LocalRegistration],
+    is_selected: impl Fn(&InstanceKey) -> bool,
+) -> BTreeMap<InstanceKey, MemberServices> {
+    let mut members = BTreeMap::<_, MemberServices>::new();
+    for row in rows {
+        let (Some(service), Some(key)) = (&row.service, row.key()) else { continue };
+        if !is_selected(&key) {
+            continue;
+        }
+
+        // The word "critical" is never published. It is longer than the other statuses, so a full
+        // member would seem too large as soon as its checks failed.
+        let mut checks = summaries(row, node_rows, |check| !check.is_maintenance());
+        for check in &mut checks {
+            check.status = check.status.min(HealthStatus::Warning);
+        }
+
+        let member = members.entry(key).or_default();
+        member.token.clone_from(&row.token);
+        member.instances.push(service.instance_meta(config, checks));
+    }
+    members
+}
+
+/// Returns the selected checks of the machine, followed by those of a service.
+pub(super) fn summaries(
+    service_row: &LocalRegistration,
+    node_rows: &[&LocalRegistration],
+    is_selected: impl Fn(&LocalCheck) -> bool,
+) -> Vec<CheckSummary> {
+    let mut summaries = Vec::new();
+    for row in node_rows.iter().chain([&service_row]) {
+        let is_of_node = row.service.is_none();
+        for check in &row.checks {
+            if is_selected(check) {
+                summaries.push(check.summary(is_of_node));
+            }
+        }
+    }
+    summaries
+}
+
+/// Combines the metadata of a member's instances, oldest first. [`Instance::expand`] reverses this.
+/// Fails if the result is too large for the registry.
+pub(super) fn member_meta(mut instances: Vec<Value>) -> Result<Meta, IdentError> {
+    let tags = instances.iter().filter_map(|meta| meta["tags"].as_array()).flatten();
+    let all_tags = json!(BTreeSet::from_iter(tags.filter_map(Value::as_str)));
+
+    // A reader that does not know shared members sees the newest instance, with the tags of all.
+    let mut newest = instances.pop().expect("a member has an instance");
+    if !instances.is_empty() {
+        let own_tags = std::mem::replace(&mut newest["tags"], all_tags);
+        newest[SharedMember::KEY] = json!(SharedMember { own_tags, others: instances });
+    }
+    newest.to_string().parse()
+}
+
+/// Writes an access token in plain text, for the registrations file.
 pub(super) fn write_token<S: Serializer>(
     token: &AccessToken,
     serializer: S,

@@ -3,8 +3,18 @@
 //!
 //! A program that chooses a random id at each start leaves one id behind with every crash. Without
 //! eviction, these ids would fill a limit, and then keep the running program from registering.
+//!
+//! There are two limits:
+//!
+//! - The *member*: all ids with the same name, address and port share one member of a group, whose
+//!   metadata has a maximum size.
+//! - The *quota*: each access token may use only a part of the agent's memory.
+//!
+//! An id is *failing* if one of its checks is critical. Failing ids are evicted first.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use quorate_client::AccessToken;
 
 use super::check::{DefinitionSource, LocalCheck};
 use super::permissions::RegistrationError;
@@ -22,10 +32,13 @@ const TOKEN_BYTES: usize = 128 * 1024;
 /// registration that is rejected after all has evicted nothing.
 pub(super) struct EvictionPlan<'a> {
     config: &'a Config,
+    /// All registrations in the table.
     rows: &'a [LocalRegistration],
+    /// The registration that needs room.
     row: &'a LocalRegistration,
     /// The index of the registration's present version in `rows`, if it has one.
     old: Option<usize>,
+    /// Indexes in `rows`. They never include `old`.
     evicted: BTreeSet<usize>,
 }
 
@@ -47,7 +60,10 @@ impl<'a> EvictionPlan<'a> {
     /// Evicts ids of the registration's member, until the member is small enough for the registry.
     pub fn fit_member(mut self) -> Result<Self, RegistrationError> {
         while let Err(error) = self.check_size() {
-            self.evict_one(|other| shares_member(self.row, other)).ok_or(error)?;
+            let Some(victim) = self.choose_victim(|other| shares_member(self.row, other)) else {
+                return Err(error);
+            };
+            self.evicted.insert(victim);
         }
         Ok(self)
     }
@@ -56,13 +72,17 @@ impl<'a> EvictionPlan<'a> {
     pub fn fit_quota(mut self) -> Result<Self, RegistrationError> {
         while let Err(error) = self.check_quota() {
             // An id with another address or port is a separate instance, which stays unless it
-            // fails. A crash loop must not keep the other services of its access token out.
-            let services = [Some(self.row.scope()), self.crash_looping_service()];
-            let is_expendable = |other: &LocalRegistration| {
-                shares_member(self.row, other)
-                    || (is_failing(other) && services.contains(&Some(other.scope())))
-            };
-            self.evict_one(is_expendable).ok_or(error)?;
+            // fails. Failing ids of another service may go too, because a crash loop must not keep
+            // the other services of its access token out.
+            let crash_looping = self.crash_looping_service();
+            let victim = self.choose_victim(|other| {
+                let may_lose_ids =
+                    other.scope() == self.row.scope() || Some(other.scope()) == crash_looping;
+                shares_member(self.row, other) || (is_failing(other) && may_lose_ids)
+            });
+
+            let Some(victim) = victim else { return Err(error) };
+            self.evicted.insert(victim);
         }
         Ok(self)
     }
@@ -78,22 +98,19 @@ impl<'a> EvictionPlan<'a> {
         }
 
         let (service, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        (count > 1).then_some(service)
+        if count > 1 { Some(service) } else { None }
     }
 
-    /// Evicts a failing candidate if there is one. Among equals, it evicts the one with the oldest
-    /// heartbeat, and then the oldest. Returns None if there is no candidate.
-    fn evict_one(&mut self, is_candidate: impl Fn(&LocalRegistration) -> bool) -> Option<()> {
-        let last_heartbeat = |row: &LocalRegistration| {
-            row.checks.iter().filter_map(LocalCheck::last_heartbeat).max()
-        };
-
-        let (index, _) = self
-            .others()
-            .filter(|(_, other)| may_evict(self.row, other) && is_candidate(other))
-            .min_by_key(|(index, other)| (!is_failing(other), last_heartbeat(other), *index))?;
-        self.evicted.insert(index);
-        Some(())
+    /// Returns the index of the candidate to evict next. Failing ids go first, then the one with
+    /// the oldest heartbeat, and then the oldest registration.
+    fn choose_victim(&self, is_candidate: impl Fn(&LocalRegistration) -> bool) -> Option<usize> {
+        let candidates =
+            self.others().filter(|(_, other)| may_evict(self.row, other) && is_candidate(other));
+        let (index, _) = candidates.min_by_key(|(index, other)| {
+            let last_heartbeat = other.checks.iter().filter_map(LocalCheck::last_heartbeat).max();
+            (!is_failing(other), last_heartbeat, *index)
+        })?;
+        Some(index)
     }
 
     /// Returns the rows that stay beside the registration, with their indexes.
@@ -104,64 +121,103 @@ impl<'a> EvictionPlan<'a> {
 
     /// Fails if a member that the registration affects would exceed the limits of the registry.
     fn check_size(&self) -> Result<(), RegistrationError> {
-        let own_key = self.row.service.as_ref().map(|service| {
-            service.key().map_err(|error| RegistrationError::TooLarge(service.name.clone(), error))
-        });
-        let own_key = own_key.transpose()?;
-        // A check of the machine is part of every member.
+        // A service affects its own member. A check of the machine is part of every member.
+        let own_key = match &self.row.service {
+            Some(service) => match service.key() {
+                Ok(key) => Some(key),
+                Err(error) => return Err(RegistrationError::TooLarge(service.name.clone(), error)),
+            },
+            None => None,
+        };
         let is_affected = |key: &InstanceKey| own_key.as_ref().is_none_or(|own| own == key);
 
-        let authorised = self.others().map(|(_, other)| other).filter(|it| !it.is_provisional);
-        let rows = authorised.chain([self.row]);
-        let of_node = Vec::from_iter(rows.clone().filter(|row| row.service.is_none()));
-        let members = group_by_member(self.config, rows, &of_node, is_affected);
-        for ((group, _), (_, instances)) in members {
-            member_meta(instances).map_err(|error| RegistrationError::TooLarge(group, error))?;
+        // Build those members as they would be published if all services were healthy.
+        let others = self.others().map(|(_, other)| other);
+        let rows = others.filter(|other| !other.is_provisional).chain([self.row]);
+        let node_rows = Vec::from_iter(rows.clone().filter(|row| row.service.is_none()));
+        for ((group, _), member) in group_by_member(self.config, rows, &node_rows, is_affected) {
+            member_meta(member.instances)
+                .map_err(|error| RegistrationError::TooLarge(group, error))?;
         }
         Ok(())
     }
 
-    /// Lets an access token use half of the memory that the others leave free. All access tokens
-    /// without an authorised registration count as one, because they may be forged.
+    /// Fails if the registration's access token would use more than half of the memory that the
+    /// others leave free.
     fn check_quota(&self) -> Result<(), RegistrationError> {
-        let row = self.row;
         let authorised = self.rows.iter().filter(|row| !row.is_provisional);
-        let known = authorised.map(|row| &row.token).collect::<HashSet<_>>();
-        let payer = |row: &LocalRegistration| {
-            (!row.is_provisional || known.contains(&row.token)).then(|| row.token.clone())
-        };
+        let known_tokens = authorised.map(|row| &row.token).collect::<HashSet<_>>();
+        let own_payer = Payer::of(self.row, &known_tokens);
 
         // A service must be able to register again even if the agent is full.
-        let old = self.old.map(|index| &self.rows[index]);
-        if old.is_some_and(|old| payer(old) == payer(row) && row.cost <= old.cost) {
+        if let Some(index) = self.old
+            && Payer::of(&self.rows[index], &known_tokens) == own_payer
+            && self.row.cost <= self.rows[index].cost
+        {
             return Ok(());
         }
 
-        let all = self.others().map(|(_, other)| other).chain([row]);
-        let own = all.clone().filter(|other| payer(other) == payer(row));
-        let leases = all.clone().filter_map(payer).collect::<HashSet<_>>().len();
-        let needed =
-            all.chain(own.clone()).map(|row| row.cost).sum::<usize>() + leases * TOKEN_BYTES;
-        let is_full = needed > AgentBudget::of(self.config).registration_bytes;
-        match row.is_provisional {
-            true if is_full || own.filter(|row| row.is_provisional).count() > PROVISIONAL_MAX => {
-                Err(RegistrationError::TooManyProvisional)
+        let mut total_bytes = 0;
+        let mut own_bytes = 0;
+        let mut own_provisional = 0;
+        let mut tokens = HashSet::new();
+        for row in self.others().map(|(_, other)| other).chain([self.row]) {
+            let payer = Payer::of(row, &known_tokens);
+            total_bytes += row.cost;
+            if payer == own_payer {
+                own_bytes += row.cost;
+                own_provisional += usize::from(row.is_provisional);
             }
-            false if is_full => Err(RegistrationError::Full),
-            true | false => Ok(()),
+            if let Payer::Token(token) = payer {
+                tokens.insert(token);
+            }
+        }
+
+        // Counting the payer's own bytes a second time keeps as much free as the payer uses.
+        let needed = total_bytes + own_bytes + tokens.len() * TOKEN_BYTES;
+        let is_full = needed > AgentBudget::of(self.config).registration_bytes;
+        if self.row.is_provisional && (is_full || own_provisional > PROVISIONAL_MAX) {
+            return Err(RegistrationError::TooManyProvisional);
+        }
+        if is_full {
+            return Err(RegistrationError::Full);
+        }
+        Ok(())
+    }
+}
+
+/// The quota against which a registration counts.
+#[derive(PartialEq, Eq)]
+enum Payer<'a> {
+    /// An access token that has an authorised registration.
+    Token(&'a AccessToken),
+    /// All other access tokens. They share one quota, because a client can make up any number.
+    Unknown,
+}
+
+impl<'a> Payer<'a> {
+    fn of(row: &'a LocalRegistration, known_tokens: &HashSet<&AccessToken>) -> Self {
+        if !row.is_provisional || known_tokens.contains(&row.token) {
+            Self::Token(&row.token)
+        } else {
+            Self::Unknown
         }
     }
 }
 
 /// Returns whether a registration has the right to evict another one.
 fn may_evict(row: &LocalRegistration, other: &LocalRegistration) -> bool {
-    // Only a reload would bring a service or a check from a file back.
-    let is_requested = |source: &DefinitionSource| *source == DefinitionSource::Request;
-    let is_requested_service = other.service.as_ref().is_some_and(|it| is_requested(&it.source))
-        && other.checks.iter().all(|check| is_requested(&check.definition.source));
+    // Only services are evicted, and none with a definition from a file, which only a reload would
+    // bring back.
+    let Some(service) = &other.service else { return false };
+    if service.source != DefinitionSource::Request
+        || other.checks.iter().any(|check| check.definition.source != DefinitionSource::Request)
+    {
+        return false;
+    }
 
     // A provisional registration must not displace an authorised one (protocol G7).
-    is_requested_service && other.token == row.token && other.is_provisional == row.is_provisional
+    other.token == row.token && other.is_provisional == row.is_provisional
 }
 
 fn shares_member(row: &LocalRegistration, other: &LocalRegistration) -> bool {

@@ -1,4 +1,23 @@
-//! All registrations of this machine, and the rules for changing them (protocol G6 and G7).
+//! All registrations of this machine, and the rules for changing them (protocol G6 and G7). The
+//! table does no I/O.
+//!
+//! Each *row* is a service with its checks, or one check of the whole machine (in Consul's terms,
+//! of the *node*). A service is *published* as a member of its group while none of its own checks
+//! and none of the machine's checks is critical.
+//!
+//! Only a server can tell whether an access token may register a service, so a row is in one of
+//! three states:
+//!
+//! - *provisional*: no server has responded yet. The row waits, and only its own access token sees
+//!   it.
+//! - *authorised*: a server has accepted the access token. This is the normal state.
+//! - *suspended*: the row was authorised, but the servers now reject its access token.
+//!
+//! In reading order:
+//!
+//! - this file: the table, its queries, and the steps that all changes share
+//! - [`requests`]: the changes that clients request
+//! - [`upkeep`]: the changes that the agent makes by itself
 
 mod requests;
 mod upkeep;
@@ -17,8 +36,16 @@ use super::registration::{
 use crate::catalog::{CheckSummary, Host, Instance};
 use crate::config::Config;
 
-/// The members that should be in the registry, each with its access token and its metadata.
-pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
+/// The members that should be in the registry.
+pub(super) type WantedMembers = BTreeMap<InstanceKey, WantedMember>;
+
+/// A member that should be in the registry.
+#[derive(Debug)]
+pub(super) struct WantedMember {
+    /// The access token whose lease should hold the member.
+    pub token: AccessToken,
+    pub meta: Meta,
+}
 
 /// The id of a service or of a check. The two are separate namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,8 +91,10 @@ impl RegistrationTable {
     pub fn new(config: Config, mut rows: Vec<LocalRegistration>) -> Self {
         for row in &mut rows {
             row.checks.iter_mut().for_each(LocalCheck::resume);
-            row.measure();
+            row.update_cost();
         }
+
+        // The machine may have another address than before the restart.
         let mut table = Self { config, rows, applied_address: None, touched: None };
         table.apply_address();
         table.touched = None;
@@ -88,10 +117,12 @@ impl RegistrationTable {
         self.authorised().any(|row| !requester.may_read(row))
     }
 
+    /// Returns the rows that a server has authorised, including the suspended ones.
     pub(super) fn authorised(&self) -> impl Iterator<Item = &LocalRegistration> {
         self.rows.iter().filter(|row| !row.is_provisional)
     }
 
+    /// Returns the rows that are probed, and published while they are healthy.
     pub(super) fn active(&self) -> impl Iterator<Item = &LocalRegistration> {
         self.rows.iter().filter(|row| row.is_active())
     }
@@ -103,18 +134,22 @@ impl RegistrationTable {
     /// Returns the selected members that should be in the registry. Of several healthy services
     /// with the same name, address and port, the newest one provides the access token.
     pub(super) fn wanted(&self, is_selected: impl Fn(&InstanceKey) -> bool) -> WantedMembers {
-        let of_node = self.node_rows();
+        // A critical check of the machine withdraws all its services.
+        let node_rows = self.node_rows();
         let mut wanted = WantedMembers::new();
-        if of_node.iter().any(|row| row.is_critical()) {
+        if node_rows.iter().any(|row| row.is_critical()) {
             return wanted;
         }
+
         let healthy = self.active().filter(|row| !row.is_critical());
-        let members = group_by_member(&self.config, healthy, &of_node, is_selected);
-        for (key, (token, instances)) in members {
-            match member_meta(instances) {
-                Ok(meta) => _ = wanted.insert(key, (token, meta)),
+        for (key, member) in group_by_member(&self.config, healthy, &node_rows, is_selected) {
+            match member_meta(member.instances) {
+                Ok(meta) => {
+                    wanted.insert(key, WantedMember { token: member.token, meta });
+                }
                 Err(error) => {
-                    tracing::warn!("not listed: {}", RegistrationError::TooLarge(key.0, error))
+                    let (group, _) = key;
+                    tracing::warn!("not listed: {}", RegistrationError::TooLarge(group, error));
                 }
             }
         }
@@ -123,76 +158,43 @@ impl RegistrationTable {
 
     /// Returns the instances that a critical check keeps out of the catalog.
     pub fn critical_instances(&self) -> Vec<Instance> {
-        let of_node = self.node_rows();
-        let is_node_critical = of_node.iter().any(|row| row.is_critical());
-        let critical = self.authorised().filter(|row| is_node_critical || row.is_critical());
-        let instance = |row: &LocalRegistration| {
-            row.service.as_ref()?.instance(&self.config, summaries(row, &of_node, |_| true))
-        };
-        critical.filter_map(instance).collect()
-    }
+        let node_rows = self.node_rows();
+        let is_node_critical = node_rows.iter().any(|row| row.is_critical());
 
-    /// Returns the machine's address. Until that is detected, it is the saved one.
-    fn address(&self) -> Option<Host> {
-        let mut services = self.authorised().filter_map(|row| row.service.as_ref());
-        self.config
-            .advertise
-            .get()
-            .or_else(|| Some(services.find(|it| !it.has_address)?.host.clone()))
+        let mut instances = Vec::new();
+        for row in self.authorised() {
+            if let Some(service) = &row.service
+                && (is_node_critical || row.is_critical())
+            {
+                let checks = summaries(row, &node_rows, |_| true);
+                instances.extend(service.instance(&self.config, checks));
+            }
+        }
+        instances
     }
 
     /// Returns the ids of the services from files, each with the path of its file.
     pub fn file_services(&self) -> BTreeSet<(DefinitionId, String)> {
-        let services = self.rows.iter().filter_map(|row| row.service.as_ref());
-        let with_path = services.filter_map(|service| match &service.source {
-            DefinitionSource::File(path) => {
-                Some((DefinitionId::Service(service.id.clone()), path.clone()))
+        let mut found = BTreeSet::new();
+        for row in &self.rows {
+            if let Some(service) = &row.service
+                && let DefinitionSource::File(path) = &service.source
+            {
+                found.insert((DefinitionId::Service(service.id.clone()), path.clone()));
             }
-            DefinitionSource::Request | DefinitionSource::ServiceInFile => None,
-        });
-        with_path.collect()
+        }
+        found
     }
 
     /// Returns the checks of the whole machine.
     pub fn machine_checks(&self) -> Vec<CheckSummary> {
-        let of_node = self.node_rows().into_iter();
-        of_node.flat_map(|row| &row.checks).map(|check| check.summary(true)).collect()
+        let checks = self.node_rows().into_iter().flat_map(|row| &row.checks);
+        let is_of_node = true;
+        checks.map(|check| check.summary(is_of_node)).collect()
     }
 
     fn node_rows(&self) -> Vec<&LocalRegistration> {
         self.authorised().filter(|row| row.service.is_none()).collect()
-    }
-
-    /// Returns the index of a registration that the client is about to change.
-    fn find(
-        &self,
-        requester: &Requester,
-        is_sought: impl Fn(&LocalRegistration) -> bool,
-    ) -> Result<Option<usize>, RegistrationError> {
-        let index = self.rows.iter().position(|row| is_sought(row) && requester.knows(row));
-        index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
-    }
-
-    /// Also finds the provisional registration of another access token. Otherwise its removal
-    /// would be acknowledged, and it would be listed after the outage.
-    fn find_any(
-        &self,
-        requester: &Requester,
-        is_sought: impl Fn(&LocalRegistration) -> bool,
-    ) -> Result<Option<usize>, RegistrationError> {
-        let index =
-            self.find(requester, &is_sought)?.or_else(|| self.rows.iter().position(is_sought));
-        index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
-    }
-
-    /// Returns the index of a service that the client is about to change, and that has to exist.
-    pub fn find_service(
-        &self,
-        requester: &Requester,
-        id: &str,
-    ) -> Result<usize, RegistrationError> {
-        let index = self.find(requester, |row| row.service_id() == Some(id))?;
-        index.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))
     }
 }
 
@@ -206,6 +208,9 @@ impl RegistrationTable {
     /// Removes the rows that have to make room for a registration. Returns its index afterwards.
     fn evict_for(&mut self, index: usize, evicted: &BTreeSet<usize>) -> usize {
         let reason = format!("to make room for {:?}", self.rows[index].label());
+        debug_assert!(!evicted.contains(&index), "a registration evicts itself");
+
+        // Removing from the back keeps the remaining indexes valid.
         for other in evicted.iter().rev() {
             tracing::warn!(
                 service = self.rows[*other].scope(),
@@ -218,17 +223,23 @@ impl RegistrationTable {
         index - evicted.range(..index).count()
     }
 
-    /// Makes the ids of a new registration unique, by taking them from the others.
+    /// Makes the ids of a new registration unique, by taking them from the others. This may remove
+    /// rows, so `index` is not valid afterwards.
     fn claim_ids(&mut self, index: usize) {
         self.touch(index);
         let row = self.rows[index].clone();
-        for other_index in (0..self.rows.len()).rev().filter(|other_index| *other_index != index) {
+
+        for other_index in (0..self.rows.len()).rev() {
             let other = &self.rows[other_index];
-            if !other.overlaps(&row)
-                || (row.is_provisional && other.is_provisional && other.token != row.token)
-            {
+            if other_index == index || !other.overlaps(&row) {
                 continue;
             }
+
+            // Either access token may be made up, so neither registration displaces the other.
+            if row.is_provisional && other.is_provisional && other.token != row.token {
+                continue;
+            }
+
             if other.is_provisional {
                 self.remove(other_index, "because another registration has taken its id");
             } else {
@@ -237,13 +248,16 @@ impl RegistrationTable {
         }
     }
 
+    /// Removes checks from a row. A row without a service has only one check, and is removed whole.
     fn remove_checks(&mut self, index: usize, is_removed: impl Fn(&LocalCheck) -> bool) {
         if self.rows[index].service.is_none() {
-            return self.remove(index, "at a client's request");
+            self.remove(index, "at a client's request");
+            return;
         }
+
         self.touch(index);
         self.rows[index].checks.retain(|check| !is_removed(check));
-        self.rows[index].measure();
+        self.rows[index].update_cost();
     }
 
     fn remove(&mut self, index: usize, reason: &str) {
@@ -252,10 +266,14 @@ impl RegistrationTable {
         tracing::info!("{:?} is deregistered {reason}", row.label());
     }
 
+    /// Records that a row changes, so that the table is saved and the row's member is published
+    /// again.
     fn touch(&mut self, index: usize) {
-        let affected =
-            if self.rows[index].service.is_some() { &self.rows[index..=index] } else { &self.rows };
-        let keys = affected.iter().filter_map(|row| row.service.as_ref()?.key().ok());
+        // A check of the machine is part of every member.
+        let is_service = self.rows[index].service.is_some();
+        let affected = if is_service { &self.rows[index..=index] } else { &self.rows };
+
+        let keys = affected.iter().filter_map(LocalRegistration::key);
         self.touched.get_or_insert_default().extend(keys);
     }
 }

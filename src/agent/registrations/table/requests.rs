@@ -1,8 +1,17 @@
-//! Changes that clients request.
+//! The changes of the registration table that clients request (protocol G7).
+//!
+//! A change builds the new version of a row, checks the client's rights and the limits, and only
+//! then modifies the table. So a request that fails has changed nothing.
+//!
+//! During an outage no server can confirm a client's rights. The client can then still change the
+//! rows of its own access token. A new row becomes *provisional*: it is stored, but neither probed
+//! nor published until a server has authorised it. The files in `--config-dir` count as requests of
+//! the *operator*, who may change any row.
 
 use std::sync::Arc;
 
 use super::RegistrationTable;
+use crate::catalog::Host;
 use crate::health::HealthStatus;
 use crate::registrations::check::{CheckKind, DefinitionSource, LocalCheck};
 use crate::registrations::permissions::{RegistrationError, Requester};
@@ -18,24 +27,35 @@ impl RegistrationTable {
         checks: Vec<LocalCheck>,
         replaces_checks: bool,
     ) -> Result<(), RegistrationError> {
-        let lacks_address = !service.has_address && self.address().is_none();
-        if !service.has_address
-            && let Some(address) = self.address()
-        {
-            service.host = address;
+        // A service without an address gets the machine's address.
+        let mut lacks_address = false;
+        if !service.has_address {
+            match self.machine_address() {
+                Some(address) => service.host = address,
+                None => lacks_address = true,
+            }
         }
+
+        // Only a provisional row can wait until the machine's address is known.
         let old = self.find(requester, |row| row.service_id() == Some(&service.id))?;
         let mut row = self.new_row(requester, Some(service))?;
         if lacks_address && !row.is_provisional {
             return Err(RegistrationError::NoAddress);
         }
+
         if !replaces_checks && let Some(old) = old {
             row.checks.clone_from(&self.rows[old].checks);
         }
+
+        // A file lists all the checks that are written inside its service, so any others of that
+        // kind have been deleted from the file.
         if requester.is_operator {
             row.checks.retain(|check| check.definition.source != DefinitionSource::ServiceInFile);
         }
-        checks.into_iter().for_each(|check| row.add_check(check));
+        for check in checks {
+            row.add_check(check);
+        }
+
         self.install(requester, row)
     }
 
@@ -72,7 +92,8 @@ impl RegistrationTable {
         requester: &Requester,
         id: &str,
     ) -> Result<(), RegistrationError> {
-        self.remove(self.find_service(requester, id)?, "because it could not be saved");
+        let index = self.find_service(requester, id)?;
+        self.remove(index, "because it could not be saved");
         Ok(())
     }
 
@@ -97,9 +118,11 @@ impl RegistrationTable {
         output: &str,
     ) -> Result<(), RegistrationError> {
         let index = self.find(requester, |row| row.check(id).is_some())?;
-        let check = index.and_then(|index| self.rows[index].check(id));
-        let definition =
-            check.ok_or_else(|| RegistrationError::UnknownCheck(id.to_owned()))?.definition.clone();
+        let Some(check) = index.and_then(|index| self.rows[index].check(id)) else {
+            return Err(RegistrationError::UnknownCheck(id.to_owned()));
+        };
+
+        let definition = check.definition.clone();
         if !matches!(definition.kind, CheckKind::Ttl(_)) {
             return Err(RegistrationError::NotTtl(id.to_owned()));
         }
@@ -107,36 +130,45 @@ impl RegistrationTable {
         Ok(())
     }
 
-    /// Returns a registration without checks, if the client may make it.
+    /// Returns a row without checks, in the state that the client's rights allow.
     fn new_row(
         &self,
         requester: &Requester,
         service: Option<ServiceDefinition>,
     ) -> Result<LocalRegistration, RegistrationError> {
-        let token = requester.token.clone();
-        let service = service.map(Arc::new);
         let mut row = LocalRegistration {
-            service,
+            service: service.map(Arc::new),
             checks: Vec::new(),
-            token,
+            token: requester.token.clone(),
             is_provisional: false,
             is_suspended: false,
             cost: 0,
         };
-        // A service that registers again during an outage must not lose its place.
-        let was_accepted =
-            self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope());
-        match requester.check_write(&row) {
-            Ok(()) => {}
-            Err(RegistrationError::Unverified(_)) if was_accepted => {}
-            Err(_) if requester.is_operator && row.service.is_none() => row.is_suspended = true,
-            Err(RegistrationError::Unverified(_)) => row.is_provisional = true,
-            Err(error) => return Err(error),
+        let Err(error) = requester.check_write(&row) else { return Ok(row) };
+        let is_unverified = matches!(error, RegistrationError::Unverified(_));
+
+        // A service that registers again during an outage must not lose its place. An earlier
+        // authorisation of the same access token for the same name still counts.
+        let was_authorised =
+            self.authorised().any(|other| requester.owns(other) && other.scope() == row.scope());
+        if is_unverified && was_authorised {
+            return Ok(row);
         }
-        if row.is_provisional && requester.is_operator {
-            // A file can be tried again, and its errors have to reach the operator.
-            return Err(RegistrationError::Unverified(row.label().to_owned()));
+
+        // A check of the machine from a file takes effect without authorisation (protocol G9).
+        // Suspending the row only keeps its access token from owning it.
+        if requester.is_operator && row.service.is_none() {
+            row.is_suspended = true;
+            return Ok(row);
         }
+
+        // A file is never provisional, because it can be tried again, and its errors have to reach
+        // the operator.
+        if !is_unverified || requester.is_operator {
+            return Err(error);
+        }
+
+        row.is_provisional = true;
         Ok(row)
     }
 
@@ -147,24 +179,30 @@ impl RegistrationTable {
         requester: &Requester,
         mut row: LocalRegistration,
     ) -> Result<(), RegistrationError> {
-        for other in self.rows.iter().filter(|other| requester.knows(other) && other.overlaps(&row))
-        {
-            requester.check_change(other)?;
-            if row.is_provisional && !other.is_provisional {
-                return Err(RegistrationError::Unverified(other.label().to_owned()));
+        // The client has to have the right to change every row that loses an id.
+        for other in &self.rows {
+            if requester.knows(other) && other.overlaps(&row) {
+                requester.check_change(other)?;
+                if row.is_provisional && !other.is_provisional {
+                    return Err(RegistrationError::Unverified(other.label().to_owned()));
+                }
             }
         }
-        let old = self.find(requester, |other| other.is_same(&row))?;
-        row.measure();
-        let plan = EvictionPlan::new(&self.config, &self.rows, &row, old);
+
+        // Plan the evictions that make the row fit. Nothing can fail after this step.
+        let old_index = self.find(requester, |other| other.is_same(&row))?;
+        row.update_cost();
+        let plan = EvictionPlan::new(&self.config, &self.rows, &row, old_index);
         let evicted = plan.fit_member()?.fit_quota()?.finish();
 
-        let index = old.unwrap_or(self.rows.len());
-        if old.is_some() {
-            self.touch(index);
-            let old = self.rows.remove(index);
+        // A new version keeps the position of the old one, and the states of its checks.
+        if let Some(old_index) = old_index {
+            self.touch(old_index);
+            let old = self.rows.remove(old_index);
             for check in &mut row.checks {
-                old.check(check.id()).into_iter().for_each(|old| check.inherit(old));
+                if let Some(old_check) = old.check(check.id()) {
+                    check.inherit(old_check);
+                }
             }
         } else if row.is_provisional {
             tracing::warn!(
@@ -174,9 +212,68 @@ impl RegistrationTable {
         } else {
             tracing::info!("{:?} is registered", row.label());
         }
+        let index = old_index.unwrap_or(self.rows.len());
         self.rows.insert(index, row);
+
         let index = self.evict_for(index, &evicted);
         self.claim_ids(index);
         Ok(())
+    }
+
+    /// Returns the machine's address. Until that is detected, the saved services tell the previous
+    /// one.
+    fn machine_address(&self) -> Option<Host> {
+        if let Some(address) = self.config.advertise.get() {
+            return Some(address);
+        }
+        let mut services = self.authorised().filter_map(|row| row.service.as_ref());
+        let service = services.find(|service| !service.has_address)?;
+        Some(service.host.clone())
+    }
+}
+
+/// Searches for the row that a client is about to change. Each fails if it finds a row that the
+/// client may not change.
+impl RegistrationTable {
+    /// Returns the index of a service that has to exist.
+    pub fn find_service(
+        &self,
+        requester: &Requester,
+        id: &str,
+    ) -> Result<usize, RegistrationError> {
+        let index = self.find(requester, |row| row.service_id() == Some(id))?;
+        index.ok_or_else(|| RegistrationError::UnknownService(id.to_owned()))
+    }
+
+    /// Searches the rows that the client knows, which excludes the provisional rows of other access
+    /// tokens.
+    fn find(
+        &self,
+        requester: &Requester,
+        is_sought: impl Fn(&LocalRegistration) -> bool,
+    ) -> Result<Option<usize>, RegistrationError> {
+        let index = self.rows.iter().position(|row| is_sought(row) && requester.knows(row));
+        if let Some(index) = index {
+            requester.check_change(&self.rows[index])?;
+        }
+        Ok(index)
+    }
+
+    /// Also finds the provisional row of another access token. Otherwise its removal would be
+    /// acknowledged, and it would be listed after the outage.
+    fn find_any(
+        &self,
+        requester: &Requester,
+        is_sought: impl Fn(&LocalRegistration) -> bool,
+    ) -> Result<Option<usize>, RegistrationError> {
+        if let Some(index) = self.find(requester, &is_sought)? {
+            return Ok(Some(index));
+        }
+
+        let index = self.rows.iter().position(is_sought);
+        if let Some(index) = index {
+            requester.check_change(&self.rows[index])?;
+        }
+        Ok(index)
     }
 }

@@ -1,4 +1,13 @@
-//! Changes that the agent makes by itself.
+//! The changes of the registration table that the agent makes by itself. They have four causes:
+//!
+//! - A check has a new result, or its time is up.
+//! - A server has judged an access token (protocol G7). A *provisional* row, which was registered
+//!   while no server responded, is then authorised or dropped. An authorised row is *suspended*
+//!   while the servers reject its access token.
+//! - The machine's address has changed (protocol G6).
+//! - A definition has disappeared from the files in `--config-dir` (protocol G9).
+//!
+//! Loops that remove rows run backwards, so that the remaining indexes stay valid.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,6 +22,7 @@ use crate::registrations::permissions::{RegistrationError, Requester};
 use crate::registrations::registration::{LocalRegistration, group_by_member, member_meta};
 use crate::registrations::room::EvictionPlan;
 
+/// Checks.
 impl RegistrationTable {
     /// Records the status of a check, unless the check has been replaced or removed.
     pub fn report(
@@ -22,19 +32,21 @@ impl RegistrationTable {
         output: &str,
     ) {
         self.update_checks(|check| {
-            Arc::ptr_eq(&check.definition, definition) && check.report(status, output)
+            if !Arc::ptr_eq(&check.definition, definition) {
+                return false;
+            }
+            check.report(status, output)
         });
     }
 
     /// Expires TTL checks, and deregisters the services that have been critical for too long.
     pub fn tick(&mut self, now: Instant) {
         self.update_checks(|check| check.expire(now));
+
         for index in (0..self.rows.len()).rev() {
             let row = &self.rows[index];
-            if row.service.is_some()
-                && row.is_active()
-                && row.checks.iter().any(|it| it.is_abandoned(now))
-            {
+            let is_abandoned = row.checks.iter().any(|check| check.is_abandoned(now));
+            if row.service.is_some() && row.is_active() && is_abandoned {
                 self.remove(
                     index,
                     "because it was critical for longer than its DeregisterCriticalServiceAfter",
@@ -43,38 +55,52 @@ impl RegistrationTable {
         }
     }
 
+    /// Calls a function for each check. The function returns whether it has changed the status.
+    fn update_checks(&mut self, update: impl Fn(&mut LocalCheck) -> bool) {
+        for index in 0..self.rows.len() {
+            let mut has_changed = false;
+            for check in &mut self.rows[index].checks {
+                has_changed |= update(check);
+            }
+            if has_changed {
+                self.touch(index);
+            }
+        }
+    }
+}
+
+/// Access tokens.
+impl RegistrationTable {
     /// Confirms or drops the provisional registrations of an access token, by a server's verdict.
     pub fn authorise(
         &mut self,
         token: &AccessToken,
         verdict: &Result<Requester, RegistrationError>,
     ) {
+        // A service without an address can be rejected now, but is accepted only once the machine's
+        // address is known.
         self.apply_address();
-        let has_address = self.applied_address.is_some();
+        let knows_address = self.applied_address.is_some();
         let is_due = |row: &LocalRegistration| {
-            let is_complete = has_address || row.service.iter().all(|it| it.has_address);
-            row.is_provisional && row.token == *token && (is_complete || verdict.is_err())
+            let has_address =
+                knows_address || row.service.as_ref().is_none_or(|service| service.has_address);
+            row.is_provisional && row.token == *token && (has_address || verdict.is_err())
         };
 
+        // Accepting a row can remove any other row, so each round searches from the start.
         while let Some(index) = self.rows.iter().position(is_due) {
-            let mut row = LocalRegistration { is_provisional: false, ..self.rows[index].clone() };
-            let plan = verdict.clone().and_then(|requester| {
-                requester.check_write(&row)?;
-                EvictionPlan::new(&self.config, &self.rows, &row, Some(index)).fit_member()
-            });
+            let result = match verdict {
+                Ok(requester) => self.accept_provisional(index, requester),
+                Err(error) => Err(error.clone()),
+            };
 
-            match plan.map(EvictionPlan::finish) {
-                Ok(evicted) => {
-                    tracing::info!("{:?} is registered", row.label());
-                    row.checks.iter_mut().for_each(LocalCheck::begin);
-                    self.rows[index] = row;
-                    let index = self.evict_for(index, &evicted);
-                    self.claim_ids(index);
-                }
+            match result {
+                Ok(()) => {}
+                // No server has responded, so the rows stay provisional.
                 Err(RegistrationError::Unverified(_)) => return,
                 Err(error) => {
                     tracing::warn!(
-                        id = row.label(),
+                        id = self.rows[index].label(),
                         %error,
                         "a provisional registration was rejected"
                     );
@@ -84,11 +110,35 @@ impl RegistrationTable {
         }
     }
 
-    /// Returns the scopes that each access token has to keep the right to write.
+    /// Makes a provisional row an authorised one. If this fails, nothing has changed.
+    fn accept_provisional(
+        &mut self,
+        index: usize,
+        requester: &Requester,
+    ) -> Result<(), RegistrationError> {
+        let mut row = LocalRegistration { is_provisional: false, ..self.rows[index].clone() };
+        requester.check_write(&row)?;
+
+        // The row's member may have grown since the row was registered.
+        let plan = EvictionPlan::new(&self.config, &self.rows, &row, Some(index));
+        let evicted = plan.fit_member()?.finish();
+
+        tracing::info!("{:?} is registered", row.label());
+        row.checks.iter_mut().for_each(LocalCheck::begin);
+        self.rows[index] = row;
+
+        let index = self.evict_for(index, &evicted);
+        self.claim_ids(index);
+        Ok(())
+    }
+
+    /// Returns the scopes (see [`LocalRegistration::scope`]) that each access token has to keep the
+    /// right to write.
     pub fn scopes_by_token(&self) -> HashMap<AccessToken, BTreeSet<String>> {
         let mut scopes = HashMap::<_, BTreeSet<_>>::new();
         for row in self.authorised() {
-            // Asking again would only fill the servers' audit log with rejections.
+            // A suspended check of the machine from a file runs anyway. Asking about it again would
+            // only fill the servers' audit log with rejections.
             if row.is_suspended && !row.needs_token() {
                 continue;
             }
@@ -105,35 +155,30 @@ impl RegistrationTable {
         scopes: &[String],
         rejection: Option<&RegistrationError>,
     ) {
+        let is_rejected = rejection.is_some();
         for index in 0..self.rows.len() {
             let row = &mut self.rows[index];
             let is_selected =
                 row.token == *token && scopes.iter().any(|scope| scope == row.scope());
-            if !is_selected || row.is_provisional || row.is_suspended == rejection.is_some() {
+            if !is_selected || row.is_provisional || row.is_suspended == is_rejected {
                 continue;
             }
-            row.is_suspended = rejection.is_some();
+
+            row.is_suspended = is_rejected;
             if !row.needs_token() {
                 tracing::info!("{:?} keeps running without its access token", row.label());
             } else if let Some(error) = rejection {
-                tracing::warn!(
-                    %error,
-                    "{:?} is suspended, because the servers reject its access token: restore the \
-                     credential, or register again with another access token",
-                    row.label()
-                );
-                row.checks.iter_mut().for_each(|check| check.suspend(row.service.is_none()));
+                suspend_checks(row, error);
             } else {
-                tracing::info!(
-                    "{:?} is resumed, because its access token is accepted",
-                    row.label()
-                );
-                row.checks.iter_mut().for_each(LocalCheck::begin);
+                resume_checks(row);
             }
             self.touch(index);
         }
     }
+}
 
+/// The machine's address, and its files.
+impl RegistrationTable {
     /// Gives the machine's address, if it is known, to the services that have none of their own.
     pub fn apply_address(&mut self) {
         let Some(address) = self.config.advertise.get() else { return };
@@ -141,12 +186,16 @@ impl RegistrationTable {
             return;
         }
 
+        // Every row is touched, because all metadata includes the machine's address.
         for index in 0..self.rows.len() {
-            if let Some(service) = self.rows[index].service.as_mut().filter(|it| !it.has_address) {
+            if let Some(service) = &mut self.rows[index].service
+                && !service.has_address
+            {
                 Arc::make_mut(service).host = address.clone();
             }
             self.touch(index);
         }
+
         self.applied_address = Some(address);
         self.shrink_oversized_members();
     }
@@ -155,19 +204,22 @@ impl RegistrationTable {
     /// machine's address and node name, so a longer one can make a full member too large.
     fn shrink_oversized_members(&mut self) {
         let members = group_by_member(&self.config, self.authorised(), &self.node_rows(), |_| true);
-        for (key, (_, instances)) in members {
-            if member_meta(instances).is_ok() {
+        for (key, member) in members {
+            if member_meta(member.instances).is_ok() {
                 continue;
             }
 
-            let is_of_member = |row: &LocalRegistration| {
-                let own_key = row.service.as_ref().and_then(|service| service.key().ok());
-                !row.is_provisional && own_key.as_ref() == Some(&key)
-            };
-            let Some(newest) = self.rows.iter().rposition(is_of_member) else { continue };
+            // Evict as if the member's newest id registered again. If no eviction helps, the member
+            // is not published.
+            let newest = self
+                .rows
+                .iter()
+                .rposition(|row| !row.is_provisional && row.key().as_ref() == Some(&key));
+            let Some(newest) = newest else { continue };
             let plan =
                 EvictionPlan::new(&self.config, &self.rows, &self.rows[newest], Some(newest));
-            if let Ok(evicted) = plan.fit_member().map(EvictionPlan::finish) {
+            if let Ok(plan) = plan.fit_member() {
+                let evicted = plan.finish();
                 self.evict_for(newest, &evicted);
             }
         }
@@ -176,19 +228,27 @@ impl RegistrationTable {
     /// Removes the services and checks from files for which `is_kept` returns false. Its arguments
     /// are the id and the path of the file.
     pub fn retain_from_files(&mut self, is_kept: impl Fn(&DefinitionId, &str) -> bool) {
-        let is_removed = |id, source: &DefinitionSource| match source {
-            DefinitionSource::File(path) => !is_kept(&id, path),
+        let is_removed_check = |check: &LocalCheck| match &check.definition.source {
+            DefinitionSource::File(path) => {
+                !is_kept(&DefinitionId::Check(check.id().to_owned()), path)
+            }
             DefinitionSource::Request | DefinitionSource::ServiceInFile => false,
         };
-        let is_removed_check = |check: &LocalCheck| {
-            is_removed(DefinitionId::Check(check.id().to_owned()), &check.definition.source)
-        };
+
         for index in (0..self.rows.len()).rev() {
             let row = &self.rows[index];
             let loses_check = row.checks.iter().any(is_removed_check);
-            let is_gone = row.service.as_ref().map_or(loses_check, |service| {
-                is_removed(DefinitionId::Service(service.id.clone()), &service.source)
-            });
+            let is_gone = match &row.service {
+                Some(service) => match &service.source {
+                    DefinitionSource::File(path) => {
+                        !is_kept(&DefinitionId::Service(service.id.clone()), path)
+                    }
+                    DefinitionSource::Request | DefinitionSource::ServiceInFile => false,
+                },
+                // A row without a service consists of its one check.
+                None => loses_check,
+            };
+
             if is_gone {
                 self.remove(index, "because no file in --config-dir defines it any more");
             } else if loses_check {
@@ -196,20 +256,23 @@ impl RegistrationTable {
             }
         }
     }
+}
 
-    /// Calls a function for each check. The function returns whether it has changed the status.
-    fn update_checks(&mut self, update: impl Fn(&mut LocalCheck) -> bool) {
-        for index in 0..self.rows.len() {
-            if self.rows[index]
-                .checks
-                .iter_mut()
-                .map(&update)
-                .filter(|has_changed| *has_changed)
-                .count()
-                > 0
-            {
-                self.touch(index);
-            }
-        }
+fn suspend_checks(row: &mut LocalRegistration, error: &RegistrationError) {
+    tracing::warn!(
+        %error,
+        "{:?} is suspended, because the servers reject its access token: restore the credential, \
+         or register again with another access token",
+        row.label()
+    );
+
+    let is_of_node = row.service.is_none();
+    for check in &mut row.checks {
+        check.suspend(is_of_node);
     }
+}
+
+fn resume_checks(row: &mut LocalRegistration) {
+    tracing::info!("{:?} is resumed, because its access token is accepted", row.label());
+    row.checks.iter_mut().for_each(LocalCheck::begin);
 }
