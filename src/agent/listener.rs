@@ -1,8 +1,15 @@
 //! Accepts a bounded number of TCP connections, and decides which to evict at the limit (protocol
 //! G5).
 //!
-//! An agent's clients usually share one address. Connections are therefore grouped by both address
-//! and [`Activity`], so that a flood of one kind evicts only connections of that kind.
+//! A program that floods the agent must not lock the other programs out. So a new connection is
+//! never rejected, and an old one from the largest group of connections is closed instead. An
+//! agent's clients usually share one address, so connections are grouped by both address and
+//! [`Activity`]. For example, if 127.0.0.1 has 900 idle connections and 3 that read keys, the
+//! oldest idle one is evicted.
+//!
+//! A *blocking query* waits for a change, possibly for minutes. While it holds a [`BlockingSlot`],
+//! its connection cannot be evicted. Blocking queries compete only with each other for these slots,
+//! and a query that loses its slot responds early.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -17,9 +24,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The pause in which an evicted connection releases its file descriptor and its memory.
 const EVICTION_PAUSE: Duration = Duration::from_millis(10);
+/// Maximum number of connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1_024;
-/// The kernel's buffers count against the cgroup, and would grow to megabytes for each socket.
+/// The size of a socket's buffers in the kernel, in bytes. They count against the cgroup, and would
+/// otherwise grow to megabytes for each socket.
 const SOCKET_BUFFER_LEN: u32 = 16 * 1024;
+
+/// The weight of every connection in its table, so that groups are compared by their numbers of
+/// connections.
+const WEIGHT: usize = 1;
 
 /// The current use of a connection. The numbers are hashes of the client's access token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +49,12 @@ pub(crate) enum Activity {
     Prefix(u64),
 }
 
-type ConnectionHolder = (IpAddr, Activity);
+/// The connections that compete for room as one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionGroup {
+    source: IpAddr,
+    activity: Activity,
+}
 
 /// The connections of one port.
 ///
@@ -45,39 +63,61 @@ type ConnectionHolder = (IpAddr, Activity);
 #[derive(Debug)]
 struct Connections {
     tables: Mutex<Tables>,
+    /// One permit for each of `limit` connections. An evicted connection keeps its permit until its
+    /// task has ended, so the limit bounds the memory that is really in use.
     permits: Arc<Semaphore>,
     limit: usize,
+    /// The origin of the tables' clock.
     began: Instant,
 }
 
 #[derive(Debug, Default)]
 struct Tables {
-    /// Each value closes its connection.
-    evictable: ConnectionTable<ConnectionHolder, Arc<Notify>>,
-    /// Dropping a value makes its query respond early.
-    blocking: ConnectionTable<ConnectionHolder, oneshot::Sender<()>>,
+    /// The connections that may be evicted. Notifying a value closes its connection.
+    evictable: ConnectionTable<ConnectionGroup, Arc<Notify>>,
+    /// The connections with a blocking slot. Dropping a value makes its query respond early.
+    blocking: ConnectionTable<ConnectionGroup, oneshot::Sender<()>>,
 }
 
-/// The place of one connection in the tables of its port.
+/// The place of one connection in the tables of its port. Dropping it frees the place.
 #[derive(Debug)]
 pub(crate) struct Admission {
     connections: Arc<Connections>,
     source: IpAddr,
-    /// This is not reset by a new activity, because a busy client could then renew its grace period
-    /// forever.
+    /// The start of the grace period in which a new connection is normally not evicted. A new
+    /// activity does not reset it, because a busy client could then renew its grace period forever.
     accepted_ms: u64,
-    /// Locked after the tables.
-    row: Mutex<(ConnectionId, Activity)>,
+    /// Whoever holds both locks takes the tables first.
+    row: Mutex<EvictableRow>,
+    /// Ends the task that serves the connection.
     closing: Arc<Notify>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// The right of a query to block for as long as its client has asked.
+/// The latest row of a connection in [`Tables::evictable`]. The table lacks the row after an
+/// eviction, and during a blocking query.
+#[derive(Clone, Copy, Debug)]
+struct EvictableRow {
+    id: ConnectionId,
+    activity: Activity,
+}
+
+/// The right of a query to block for as long as its client has asked. Dropping the slot makes the
+/// connection evictable again.
 #[derive(Debug)]
 pub(crate) struct BlockingSlot<'a> {
     admission: &'a Admission,
     id: ConnectionId,
+    /// Closes when another query takes the slot.
     displaced: oneshot::Receiver<()>,
+}
+
+/// The result of an attempt to evict a connection.
+enum Eviction {
+    /// A connection is closing, and will release its permit.
+    Done,
+    /// No connection may be evicted yet.
+    RetryAfter(Duration),
 }
 
 /// Opens a port whose connections have small receive buffers.
@@ -112,17 +152,25 @@ pub(crate) async fn accept<F>(
             Err(error) => {
                 // The usual cause is that the process has run out of file descriptors.
                 tracing::warn!(%error, "cannot accept a connection: check the limit of open files");
-                sleep(connections.evict().unwrap_or(EVICTION_PAUSE)).await;
+                let pause = match connections.evict() {
+                    Eviction::Done => EVICTION_PAUSE,
+                    Eviction::RetryAfter(pause) => pause,
+                };
+                sleep(pause).await;
                 continue;
             }
         };
+
         // Responses are written whole, so Nagle's algorithm would only delay them.
         let _ = stream.set_nodelay(true);
+        // Limit the unsent data that the kernel holds for a client that reads slowly.
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(SOCKET_BUFFER_LEN);
 
         let admission = Arc::new(connections.admit(source_of(caller.ip())).await);
         let serving = Box::pin(serve(stream, admission.clone()));
+
+        // The set keeps finished tasks until they are joined.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
             tokio::select! {
@@ -144,40 +192,50 @@ impl Connections {
 
     /// Makes room for a new connection, and enters it in the table.
     async fn admit(self: &Arc<Self>, source: IpAddr) -> Admission {
-        let mut permit = self.permits.clone().try_acquire_owned().ok();
-        let permit = loop {
-            if let Some(permit) = permit {
-                break permit;
-            }
-            let freed = self.permits.clone().acquire_owned();
-            permit = match self.evict() {
-                None => freed.await.ok(),
-                Some(pause) => timeout(pause, freed).await.ok().and_then(Result::ok),
-            };
-        };
+        let permit = self.acquire_permit().await;
 
         let closing = Arc::new(Notify::new());
         let accepted_ms = self.now_ms();
-        let id = self.tables().evictable.insert(
-            (source, Activity::Opening),
-            1,
-            accepted_ms,
-            closing.clone(),
-        );
-        let row = Mutex::new((id, Activity::Opening));
+        let activity = Activity::Opening;
+        let group = ConnectionGroup { source, activity };
+        let id = self.tables().evictable.insert(group, WEIGHT, accepted_ms, closing.clone());
+
+        let row = Mutex::new(EvictableRow { id, activity });
         Admission { connections: self.clone(), source, accepted_ms, row, closing, _permit: permit }
     }
 
-    /// Evicts one connection, or returns how long to wait before trying again.
-    fn evict(&self) -> Option<Duration> {
-        let mut tables = self.tables();
-        match tables.evictable.turnover(self.now_ms()) {
-            Some(Turnover::Evict(id)) => {
-                tables.evictable.remove(id).expect("the table has its victim").notify_one()
-            }
-            Some(Turnover::WaitMs(left)) => return Some(Duration::from_millis(left)),
-            None => return Some(EVICTION_PAUSE),
+    /// Takes a free permit, or else evicts a connection and waits for its permit.
+    async fn acquire_permit(&self) -> OwnedSemaphorePermit {
+        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+            return permit;
         }
+
+        loop {
+            let freed = self.permits.clone().acquire_owned();
+            let acquired = match self.evict() {
+                Eviction::Done => freed.await,
+                // A connection may also close by itself during the pause.
+                Eviction::RetryAfter(pause) => match timeout(pause, freed).await {
+                    Ok(acquired) => acquired,
+                    Err(_) => continue,
+                },
+            };
+            return acquired.expect("the semaphore is never closed");
+        }
+    }
+
+    /// Closes one connection, normally the oldest of the largest group.
+    fn evict(&self) -> Eviction {
+        let mut tables = self.tables();
+        let victim = match tables.evictable.turnover(self.now_ms()) {
+            Some(Turnover::Evict(id)) => id,
+            Some(Turnover::WaitMs(left)) => {
+                return Eviction::RetryAfter(Duration::from_millis(left));
+            }
+            None => return Eviction::RetryAfter(EVICTION_PAUSE),
+        };
+        let closing = tables.evictable.remove(victim).expect("the table has its victim");
+        closing.notify_one();
         drop(tables);
 
         tracing::warn!(
@@ -185,50 +243,51 @@ impl Connections {
             "too many connections: old ones are closed; find the program that holds them, or raise \
              --memory"
         );
-        None
+        Eviction::Done
     }
 }
 
 impl Admission {
-    fn row(&self) -> MutexGuard<'_, (ConnectionId, Activity)> {
+    fn row(&self) -> MutexGuard<'_, EvictableRow> {
         self.row.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn activity(&self) -> Activity {
-        self.row().1
+        self.row().activity
     }
 
     /// Moves the connection to the back of the eviction queue for this activity.
     pub fn begin(&self, activity: Activity) {
         let mut tables = self.connections.tables();
         let mut row = self.row();
-        tables.evictable.remove(row.0);
-        let id = tables.evictable.insert(
-            (self.source, activity),
-            1,
-            self.accepted_ms,
-            self.closing.clone(),
-        );
-        *row = (id, activity);
+        tables.evictable.remove(row.id);
+
+        let group = ConnectionGroup { source: self.source, activity };
+        let id = tables.evictable.insert(group, WEIGHT, self.accepted_ms, self.closing.clone());
+        *row = EvictableRow { id, activity };
     }
 
     pub fn close(&self) {
         self.closing.notify_one();
     }
 
-    /// Takes a slot that is free, or one from a client that has more of them.
+    /// Takes a free slot, or a slot of a larger group. Returns `None` if there is neither.
     pub fn take_blocking_slot(&self) -> Option<BlockingSlot<'_>> {
         let mut tables = self.connections.tables();
-        let (evictable_id, activity) = *self.row();
-        let holder = (self.source, activity);
-        if tables.blocking.len() >= self.connections.limit / 4 * 3 {
-            let victim = tables.blocking.victim_for(&holder, 1)?;
+        let row = *self.row();
+        let group = ConnectionGroup { source: self.source, activity: row.activity };
+
+        // A quarter of the connections stays evictable, so that a new one always finds room.
+        let slots = self.connections.limit / 4 * 3;
+        if tables.blocking.len() >= slots {
+            let victim = tables.blocking.victim_for(&group, WEIGHT)?;
             tables.blocking.remove(victim);
         }
 
-        tables.evictable.remove(evictable_id);
+        tables.evictable.remove(row.id);
         let (sender, displaced) = oneshot::channel();
-        let id = tables.blocking.insert(holder, 1, self.accepted_ms, sender);
+        let id = tables.blocking.insert(group, WEIGHT, self.accepted_ms, sender);
+        debug_assert!(tables.blocking.len() <= slots, "more than {slots} blocking queries");
         Some(BlockingSlot { admission: self, id, displaced })
     }
 
@@ -240,7 +299,7 @@ impl Admission {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        let id = self.row().0;
+        let id = self.row().id;
         self.connections.tables().evictable.remove(id);
     }
 }

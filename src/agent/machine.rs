@@ -1,4 +1,12 @@
-//! The identity of this machine in the catalog: its address, and its node name.
+//! The identity of this machine in the catalog: its address, and its node name (protocol G6).
+//!
+//! A service that registers without an address is listed at the machine's address. Unless
+//! `--advertise` sets that address, the agent detects it: it asks the kernel for the source address
+//! of the route to the servers, which other machines can most likely reach too. The agent keeps
+//! checking that the machine still has the address, and otherwise detects a new one.
+//!
+//! The node name is configured, and should be unique. The agent warns if the catalog shows the same
+//! name at another address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -17,9 +25,11 @@ use crate::health::with_addresses;
 use crate::jitter::jittered;
 use crate::metrics::Metrics;
 
+/// The longest wait for the resolution of a server's host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The mean time between two attempts to find the machine's address, or to confirm it.
 const DETECT_PAUSE: Duration = Duration::from_secs(2);
+/// The time between two searches for other machines with the same node name.
 const CONFLICT_PERIOD: Duration = Duration::from_secs(1);
 /// A route does not depend on the port, but a socket cannot connect without one.
 const ANY_PORT: u16 = 9;
@@ -30,7 +40,8 @@ const ANY_PORT: u16 = 9;
 /// An address stays in use for as long as the machine has it. Following the route instead would
 /// move all services whenever a VPN or a second uplink comes or goes.
 pub(crate) async fn follow_address(client: Client, config: Config, apply: impl Fn()) {
-    // The address may also have changed while the agent was not running.
+    // A missing address is reported once. Beginning with true also reports an address that is
+    // missing from the start.
     let mut was_local = true;
     loop {
         detect_address(&client, &config).await;
@@ -48,6 +59,7 @@ pub(crate) async fn follow_address(client: Client, config: Config, apply: impl F
                 apply();
             }
         }
+
         sleep(jittered(DETECT_PAUSE)).await;
     }
 }
@@ -62,16 +74,16 @@ pub(crate) async fn detect_address(client: &Client, config: &Config) {
 /// Makes the local address of the route to the servers the machine's address, if a server responds.
 async fn adopt_route_address(client: &Client, config: &Config) {
     let Some(ip) = address_towards_servers(client).await else { return };
-    let limit = if ip.is_loopback() { ", which other machines cannot reach" } else { "" };
+    let caveat = if ip.is_loopback() { ", which other machines cannot reach" } else { "" };
 
     match config.advertise.replace_detected(ip) {
         None => tracing::info!(
-            "services without an address get {ip}{limit}; --advertise chooses another"
+            "services without an address get {ip}{caveat}; --advertise chooses another"
         ),
         Some(old) if old != ip => tracing::warn!(
-            "this machine's address has changed from {old} to {ip}{limit}. Services without an \
-             address move there. A service that has registered with {old} stays listed there while \
-             its checks pass: restart it, or correct its definition"
+            "this machine's address has changed from {old} to {ip}{caveat}. Services without an \
+             address move there. A service that has registered with {old} stays listed there \
+             while its checks pass: restart it, or correct its definition"
         ),
         Some(_) => {}
     }
@@ -95,7 +107,7 @@ fn is_local(ip: IpAddr) -> bool {
     let target = SocketAddr::new(ip, ANY_PORT);
     match ip {
         // Linux connects an IPv4 socket only if its source is local.
-        IpAddr::V4(_) => UdpSocket::bind((ip, 0)).and_then(|it| it.connect(target)).is_ok(),
+        IpAddr::V4(_) => UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(target)).is_ok(),
         // The preferred source for a local IPv6 address is that address (RFC 6724).
         IpAddr::V6(_) => source_for(target) == Some(ip),
     }
@@ -104,33 +116,54 @@ fn is_local(ip: IpAddr) -> bool {
 /// Returns the local address of the route to the servers. That is loopback only if the whole
 /// cluster runs on loopback, because other machines would send a service's traffic to themselves.
 async fn address_towards_servers(client: &Client) -> Option<IpAddr> {
-    let external = |sources: &[Option<IpAddr>]| {
-        // The endpoints are shuffled, but each start has to choose the same address.
-        sources.iter().flatten().copied().filter(|ip| !ip.is_loopback()).min()
-    };
+    // Only a response proves the route. While a VPN is still starting, the kernel would report the
+    // default route.
     let cluster = client.without_retries().call(Call::cluster()).await;
     if cluster.as_ref().is_err_and(Error::is_transient) {
-        // The route is not proven. While a VPN is still starting, it is the default route.
         return None;
     }
-    let authorities = client.endpoints().filter_map(|url| Some(url.split_once("://")?.1));
-    let authorities = Vec::from_iter(authorities.map(source_address));
-    if let Some(ip) = external(&join_all(authorities).await) {
+
+    // Usually the agent's endpoints are on other machines.
+    let mut lookups = Vec::new();
+    for url in client.endpoints() {
+        if let Some((_scheme, authority)) = url.split_once("://") {
+            lookups.push(source_address(authority));
+        }
+    }
+    if let Some(ip) = lowest_external(&join_all(lookups).await) {
         return Some(ip);
     }
 
-    let sources = join_all(cluster.ok()?.nodes.iter().map(|node| source_address(&node.peer))).await;
-    let is_complete = !sources.is_empty() && !sources.contains(&None);
-    external(&sources).or(is_complete.then_some(Ipv4Addr::LOCALHOST.into()))
+    // The endpoints may all be on loopback, so try the addresses at which the servers reach each
+    // other.
+    let nodes = cluster.ok()?.nodes;
+    let sources = join_all(nodes.iter().map(|node| source_address(&node.peer))).await;
+    if let Some(ip) = lowest_external(&sources) {
+        return Some(ip);
+    }
+
+    // A server with an unknown route may be on another machine.
+    if sources.is_empty() || sources.contains(&None) {
+        return None;
+    }
+    Some(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Returns the lowest address that is not loopback. Taking the first would not do, because the
+/// endpoints are shuffled, and each start of the agent has to choose the same address.
+fn lowest_external(sources: &[Option<IpAddr>]) -> Option<IpAddr> {
+    sources.iter().flatten().copied().filter(|ip| !ip.is_loopback()).min()
 }
 
 /// Asks the kernel from which address it would reach `HOST` or `HOST:PORT`. Sends no packet there.
 async fn source_address(authority: &str) -> Option<IpAddr> {
     let lookup =
         with_addresses(without_port(authority), ANY_PORT, |all| std::future::ready(Ok(all)));
-    timeout(LOOKUP_TIMEOUT, lookup).await.ok()?.ok()?.into_iter().filter_map(source_for).min()
+    let Ok(Ok(targets)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return None };
+    targets.into_iter().filter_map(source_for).min()
 }
 
+/// Returns the source address of a route. Connecting a UDP socket only selects the route.
 fn source_for(target: SocketAddr) -> Option<IpAddr> {
     let socket = Socket::new(Domain::for_address(target), Type::DGRAM, None).ok()?;
     socket.connect(&target.into()).ok()?;
@@ -152,14 +185,9 @@ pub(crate) async fn report_name_conflicts(
         let Some(own) = config.advertise.get() else { continue };
         own_addresses.insert(own);
 
-        let others = catalog
-            .read()
-            .members_at(&name)
-            .filter_map(|member| member.node.as_ref())
-            .filter(|node| node.name.eq_ignore_ascii_case(&name))
-            .filter_map(|node| node.address.clone())
-            .filter(|address| !own_addresses.contains(address))
-            .collect::<BTreeSet<_>>();
+        let mut others = node_addresses(&catalog, &name);
+        others.retain(|address| !own_addresses.contains(address));
+
         for address in others.difference(&reported) {
             tracing::warn!(
                 %address,
@@ -170,6 +198,20 @@ pub(crate) async fn report_name_conflicts(
         metrics.node_name_conflicts.set(others.len() as i64);
         reported = others;
     }
+}
+
+/// Returns the addresses of all agents that publish services under a node name in lower case.
+fn node_addresses(catalog: &Catalog, name: &str) -> BTreeSet<Host> {
+    let mut addresses = BTreeSet::new();
+    for member in catalog.read().members_at(name) {
+        if let Some(node) = &member.node
+            && node.name.eq_ignore_ascii_case(name)
+            && let Some(address) = &node.address
+        {
+            addresses.insert(address.clone());
+        }
+    }
+    addresses
 }
 
 #[cfg(test)]
