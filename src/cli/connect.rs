@@ -1,4 +1,11 @@
-//! Shared parts of the registry commands: connection flags and error reporting.
+//! The parts that all client commands share: the connection flags, the client that is built from
+//! them, and the messages for failed requests.
+//!
+//! Most commands go through [`Connect::run`], which first has to choose the mode (`cp` or `ap`).
+//! Without `--mode`, it asks a server for its *default mode*. Some arguments, such as fencing
+//! tokens, have a different syntax in each mode. The arguments are therefore parsed twice: before
+//! the request, so that a typo is reported even if no server is running, and again once the mode is
+//! known.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -15,6 +22,10 @@ use super::Exit;
 use super::local_cluster::control::{dev_urls, first_url};
 use super::output::Format;
 
+/// The pause before [`Connect::note_holders_mode`] asks for the default mode again.
+const DEFAULT_MODE_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+// The flags of a command that uses a registry. (clap would show a doc comment to the user.)
 #[derive(Args, Clone, Debug)]
 pub(super) struct Connect {
     /// The registry: cp (linearizable) or ap (always available) [default: the server's --mode, but
@@ -39,6 +50,7 @@ pub(super) struct Connect {
     default_mode: Arc<OnceLock<Mode>>,
 }
 
+// The flags that say where the servers are, and how both sides authenticate.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Servers {
     /// The servers of the cluster; if one is unavailable, the next is tried [default:
@@ -60,6 +72,7 @@ pub(super) struct Servers {
     /// The private key of --tls-cert (PEM)
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// True if the endpoints are tried in a random order. See [`Servers::set_order`].
     #[arg(skip)]
     shuffles: bool,
 }
@@ -77,6 +90,13 @@ pub(super) struct EndpointOrder {
 #[derive(Debug)]
 pub(super) struct UsageError(pub String);
 
+impl UsageError {
+    /// Prints the error, and returns the exit code.
+    pub fn report(self) -> Exit {
+        super::usage(&self.0)
+    }
+}
+
 impl<T: std::fmt::Display> From<T> for UsageError {
     fn from(reason: T) -> Self {
         UsageError(reason.to_string())
@@ -91,30 +111,57 @@ pub(super) enum Intent {
 }
 
 impl Connect {
-    /// Runs a command that holds no lease. `parse` checks its arguments for the client's mode.
+    /// Runs a command that holds no lease. `parse` checks the command's arguments for the client's
+    /// mode, and may be called several times. `execute` gets the final result of `parse`.
     pub fn run<T>(
         &self,
         intent: Intent,
         parse: impl Fn(&Client) -> Result<T, UsageError>,
         execute: impl AsyncFnOnce(&Client, T) -> Exit,
     ) -> anyhow::Result<Exit> {
-        let client = self.client().and_then(|client| check_usage(client, &parse));
-        run(client.map(|client| async move {
-            Ok(match self.resolve_mode(&client).await {
-                Ok(client) => match parse(&client) {
-                    Ok(parsed) => execute(&client, parsed).await,
-                    Err(UsageError(reason)) => super::usage(&reason),
-                },
+        let client = match self.client() {
+            Ok(client) => client,
+            Err(error) => return Ok(error.report()),
+        };
+        if let Err(error) = check_usage(&client, &parse) {
+            return Ok(error.report());
+        }
+
+        let exit = super::runtime()?.block_on(async move {
+            let client = match self.resolve_mode(&client).await {
+                Ok(client) => client,
+                // The write has not been sent yet, so it certainly was not applied.
                 Err(Error::NoResponse(causes)) if intent == Intent::Write => {
-                    report(&Error::NotApplied(causes))
+                    return report(&Error::NotApplied(causes));
                 }
-                Err(error) => report(&error),
-            })
-        }))
+                Err(error) => return report(&error),
+            };
+
+            match parse(&client) {
+                Ok(parsed) => execute(&client, parsed).await,
+                Err(error) => error.report(),
+            }
+        });
+        Ok(exit)
     }
 
-    /// Returns the client in the mode of `--mode`, or else in a server's default mode. It names
-    /// that mode in every request, so that a failover never leads to the other registry.
+    /// Runs a command whose arguments are valid in both modes, and prints its result or error.
+    pub fn call<T>(
+        &self,
+        intent: Intent,
+        call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
+        print: impl FnOnce(&T, Format) -> Exit,
+    ) -> anyhow::Result<Exit> {
+        let execute = async |client: &Client, ()| match call(client).await {
+            Ok(result) => print(&result, self.format()),
+            Err(error) => report(&error),
+        };
+        self.run(intent, |_| Ok(()), execute)
+    }
+
+    /// Returns the client in the mode of `--mode`. Without that flag, requests a server's default
+    /// mode, prints it and remembers it. The returned client names its mode in every request, so
+    /// that a failover to a server with another default never leads to the other registry.
     pub async fn resolve_mode(&self, client: &Client) -> Result<Client, Error> {
         if self.mode.is_none() {
             let mode = client.call(Call::default_mode()).await?;
@@ -124,27 +171,35 @@ impl Connect {
         Ok(client.with_mode(self.mode()))
     }
 
-    /// Returns the mode in use. A command that holds a lease never adopts the server's default,
-    /// because a server's flag must not weaken what such a command guarantees.
+    /// Returns the mode of `--mode`, or else the one from [`Self::resolve_mode`], or else `cp`.
+    ///
+    /// A command that holds a lease never resolves the mode, and so defaults to `cp`, because a
+    /// server's flag must not weaken what such a command guarantees.
     pub fn mode(&self) -> Mode {
-        self.mode.or(self.default_mode.get().copied()).unwrap_or(Mode::Cp)
+        match self.mode {
+            Some(mode) => mode,
+            None => self.default_mode.get().copied().unwrap_or(Mode::Cp),
+        }
     }
 
-    /// Names the mode of a command that holds a lease, if a lookup would use the other mode. The
-    /// server is asked in the background, so that the command never waits for it.
+    /// Prints a note if a command that holds a lease uses another mode than the server's default,
+    /// because a lookup without `--mode` would not find the command's entries. The server is asked
+    /// in the background, so that the command never waits for it.
     pub fn note_holders_mode(&self, client: &Client) {
         if self.mode.is_some() {
             return;
         }
+
         let client = client.clone();
         tokio::spawn(async move {
             let default = loop {
                 match client.call(Call::default_mode()).await {
                     Ok(default) => break default,
-                    Err(error) if error.is_transient() => sleep(Duration::from_secs(1)).await,
+                    Err(error) if error.is_transient() => sleep(DEFAULT_MODE_RETRY_PAUSE).await,
                     Err(_) => return,
                 }
             };
+
             if default != client.mode() {
                 STDERR.line(&format!(
                     "mode: {} (the default for holding a lease; other commands use {default} \
@@ -159,20 +214,6 @@ impl Connect {
         Self { mode: Some(mode), ..self.clone() }
     }
 
-    /// Sends one request, and prints its result or error.
-    pub fn call<T>(
-        &self,
-        intent: Intent,
-        call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
-        print: impl FnOnce(&T, Format) -> Exit,
-    ) -> anyhow::Result<Exit> {
-        let execute = async |client: &Client, ()| match call(client).await {
-            Ok(result) => print(&result, self.format()),
-            Err(error) => report(&error),
-        };
-        self.run(intent, |_| Ok(()), execute)
-    }
-
     pub fn client(&self) -> Result<Client, UsageError> {
         self.servers.client(self.mode(), Duration::from_millis(self.timeout_ms))
     }
@@ -182,11 +223,8 @@ impl Connect {
         &self,
         on_event: impl Fn(ClientEvent) + Send + Sync + 'static,
     ) -> Result<Client, UsageError> {
-        Ok(self
-            .servers
-            .builder(self.mode(), Duration::from_millis(self.timeout_ms))?
-            .on_event(on_event)
-            .build()?)
+        let builder = self.servers.builder(self.mode(), Duration::from_millis(self.timeout_ms))?;
+        Ok(builder.on_event(on_event).build()?)
     }
 
     pub fn format(&self) -> Format {
@@ -195,17 +233,6 @@ impl Connect {
 }
 
 impl Servers {
-    fn urls(&self) -> Vec<String> {
-        if !self.endpoints.is_empty() {
-            return self.endpoints.clone();
-        }
-        // `quorate dev` needs no access token, and a secret must not go to a discovered address.
-        let has_credential =
-            self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
-        let discovered = if has_credential { None } else { dev_urls() };
-        discovered.unwrap_or_else(|| vec![first_url()])
-    }
-
     /// Uses only the default server if no endpoints were given. Any local user can pose as
     /// `quorate dev`, so a program that forwards access tokens must not look for it.
     pub fn disable_discovery(&mut self) {
@@ -237,6 +264,7 @@ impl Servers {
                  if it has no TLS)"
             )));
         }
+
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
         let mut builder = Client::builder()
             .endpoints(self.urls())
@@ -244,12 +272,14 @@ impl Servers {
             .cluster_id(cluster_id)
             .mode(mode)
             .timeout(timeout);
+
         if let Some(file) = &self.credential_file {
             builder = builder.credential_file(file);
         } else if let Ok(token) = std::env::var("QUORATE_CREDENTIAL") {
             // There is no flag for the token, because every user of a machine can read flags.
             builder = builder.credential(token);
         }
+
         if let Some(roots) = &self.tls_roots {
             builder = builder.tls_roots_file(roots);
         }
@@ -258,19 +288,40 @@ impl Servers {
         }
         Ok(builder)
     }
-}
 
-/// Fails if the arguments are invalid in both modes, which needs no server to find out.
-pub(super) fn check_usage<T>(
-    client: Client,
-    parse: impl Fn(&Client) -> Result<T, UsageError>,
-) -> Result<Client, UsageError> {
-    if parse(&client.with_mode(Mode::Ap)).is_err() {
-        parse(&client)?;
+    /// Returns the given endpoints, or else discovers the servers of a running `quorate dev`, or
+    /// else returns the default server.
+    fn urls(&self) -> Vec<String> {
+        if !self.endpoints.is_empty() {
+            return self.endpoints.clone();
+        }
+
+        // `quorate dev` needs no access token, and a secret must not go to a discovered address.
+        let has_credential =
+            self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
+        if !has_credential && let Some(urls) = dev_urls() {
+            return urls;
+        }
+
+        vec![first_url()]
     }
-    Ok(client)
 }
 
+/// Finds the usage errors that can be found before the server's default mode is known. Fails if
+/// `parse` rejects the arguments both in `ap` and in the client's mode, which is still `cp` unless
+/// the user has passed `--mode`.
+pub(super) fn check_usage<T>(
+    client: &Client,
+    parse: impl Fn(&Client) -> Result<T, UsageError>,
+) -> Result<(), UsageError> {
+    let is_valid_in_ap = parse(&client.with_mode(Mode::Ap)).is_ok();
+    if !is_valid_in_ap {
+        parse(client)?;
+    }
+    Ok(())
+}
+
+/// Reads a file that the user has named in a flag.
 pub(super) fn read(file: &Path) -> Result<Vec<u8>, UsageError> {
     std::fs::read(file)
         .map_err(|error| UsageError(format!("cannot read {}: {error}", file.display())))
@@ -283,8 +334,14 @@ where
 {
     match command {
         Ok(command) => super::runtime()?.block_on(command),
-        Err(UsageError(reason)) => Ok(super::usage(&reason)),
+        Err(error) => Ok(error.report()),
     }
+}
+
+/// The reason why a command has failed, and its exit code.
+pub(super) struct Failure {
+    pub message: String,
+    pub exit: Exit,
 }
 
 /// Prints why a request failed, with a line for each server that was tried. Returns the exit code.
@@ -292,55 +349,69 @@ pub(super) fn report(error: &Error) -> Exit {
     report_with(error, "")
 }
 
-/// Prints an error as [`report`] does. `without_majority` is what the user can do if no server
-/// reaches a majority.
+/// Prints an error as [`report`] does. If no server reaches a majority, a non-empty
+/// `without_majority` replaces the usual advice.
 pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
-    let (text, exit) = explain(error, without_majority);
-    eprintln!("quorate: {text}");
+    let Failure { message, exit } = explain_with(error, without_majority);
+    eprintln!("quorate: {message}");
     exit
 }
 
-/// Returns the text and the exit code of [`report_with`].
-pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
-    let (what, causes, exit) = match error {
-        Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
-        Error::NoResponse(causes) if !error.is_transient() => ("rejected", causes, Exit::NotDone),
-        Error::NoResponse(causes) => ("no response", causes, Exit::NotDone),
-        Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
-        Error::Rejected(_) => return (error.to_string(), Exit::No),
-        Error::Invalid(_) => return (error.to_string(), Exit::Usage),
-        _ => return (error.to_string(), Exit::Unknown),
+/// Returns the message and the exit code of [`report`], without printing anything.
+pub(super) fn explain(error: &Error) -> Failure {
+    explain_with(error, "")
+}
+
+fn explain_with(error: &Error, without_majority: &str) -> Failure {
+    let exit = match error {
+        Error::NotApplied(_) | Error::NoResponse(_) => Exit::NotDone,
+        Error::Rejected(_) => Exit::No,
+        Error::Invalid(_) => Exit::Usage,
+        _ => Exit::Unknown,
     };
-    let advice = match exit {
-        Exit::Unknown => "check whether it was applied before you retry",
+
+    let (outcome, causes) = match error {
+        Error::NotApplied(causes) => ("not applied", causes),
+        // A retry would not help, for example because the servers reject the access token.
+        Error::NoResponse(causes) if !error.is_transient() => ("rejected", causes),
+        Error::NoResponse(causes) => ("no response", causes),
+        Error::Unknown(causes) => ("unknown, perhaps applied", causes),
+        _ => return Failure { message: error.to_string(), exit },
+    };
+    let advice = match error {
+        Error::Unknown(_) => "check whether it was applied before you retry",
         _ => advice(causes.first(), without_majority),
     };
-    (format!("{what}: {}", by_server(causes, advice)), exit)
+
+    Failure { message: format!("{outcome}: {}", list_causes(causes, advice)), exit }
 }
 
 /// Describes the failure of a request that this program retries automatically.
 pub(super) fn explain_wait(error: &Error) -> String {
     match error {
         Error::NotApplied(causes) | Error::NoResponse(causes) | Error::Unknown(causes) => {
-            by_server(causes, advice(causes.first(), ""))
+            list_causes(causes, advice(causes.first(), ""))
         }
         _ => error.to_string(),
     }
 }
 
-/// Returns a line for each server, with the advice in the first one.
-fn by_server(causes: &Causes, advice: &str) -> String {
-    let lines = causes.by_server().iter().enumerate().map(|(index, (server, cause))| {
-        match (index, advice) {
-            (0, "") => format!("{server}: {cause}"),
-            (0, _) => format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.')),
-            _ => format!("\n  {server}: {cause}"),
+/// Returns a line for each server that was tried, with the advice at the end of the first line.
+fn list_causes(causes: &Causes, advice: &str) -> String {
+    let mut text = String::new();
+    for (index, (server, cause)) in causes.by_server().iter().enumerate() {
+        if index > 0 {
+            text += &format!("\n  {server}: {cause}");
+        } else if advice.is_empty() {
+            text += &format!("{server}: {cause}");
+        } else {
+            text += &format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.'));
         }
-    });
-    lines.collect()
+    }
+    text
 }
 
-/// Returns advice for the user, unless the cause already contains some.
+/// Returns advice for the user, or an empty string if there is nothing to add to the cause.
 fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
     match cause {
         Cause::Unreachable(_) => "check --endpoints, and that a server is running there",

@@ -1,14 +1,21 @@
-//! Prints write outcomes, query results and rejections, as text or as the API's JSON.
+//! Prints the responses of a registry: the outcomes of writes, the results of queries, and
+//! rejections. With `--json`, a response is printed in the JSON of the HTTP API.
+//!
+//! Results go to standard output, where scripts read them. Notes go to standard error, and so do
+//! rejections, unless they are JSON. Most notes come from a response's *provenance*, in which the
+//! server reports how complete its knowledge is, for example how many peers it reaches.
+//!
+//! A function that prints a whole response returns the command's exit code.
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem,
-    Provenance, Query, QueryResult, Rejection, Reply, lease, write,
+    Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, LeaseStatus, Mode, Outcome,
+    Problem, Provenance, Query, QueryResult, Rejection, Reply, Revision, lease, write,
 };
 
 use super::Exit;
 
-/// The note that accompanies a response from an unsure node.
+/// The note that accompanies a response from an unsure server, whose lists may be incomplete.
 pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this server is unsure, which \
     is normal for 10 s after a start, and during and after a network partition";
 
@@ -26,7 +33,7 @@ pub(super) fn print_json(json: &[u8]) {
     println!("{}", String::from_utf8_lossy(json));
 }
 
-/// Prints the outcome of a command.
+/// Prints the outcome of a write, with its notes.
 pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: Format) -> Exit {
     // A takeover never asks for a reservation, so its user needs no note.
     let wants_free_name =
@@ -38,6 +45,7 @@ pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: For
     if format == Format::Json {
         return print_outcome_json(action, &reply.value);
     }
+
     let exit = print_outcome_text(action, &reply.value, reply.revision.mode());
     if exit == Exit::Yes {
         print_provenance(&reply.provenance);
@@ -60,6 +68,7 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
     Exit::Yes
 }
 
+/// Prints the outcome of a write as text, without the notes on its provenance.
 pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
@@ -82,11 +91,14 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
         Outcome::Ended(DeleteOutcome::Now) => println!("ended"),
         Outcome::Ended(DeleteOutcome::Before) => println!("already ended; nothing was done"),
         Outcome::Rejected(rejection) => {
-            let exit =
-                print_rejection_in(mode, rejection, subject(action, rejection), Format::Text);
-            if let (Rejection::NameTaken { current }, Action::Register { name, owner, .. }) =
-                (rejection, action)
-                && matches!(&current.holder, Holder::Owner(_, holder) if holder == owner)
+            let subject = subject(action, rejection);
+            let exit = print_rejection_in(mode, rejection, subject, Format::Text);
+
+            // An owner that is rejected in favour of itself needs an explanation.
+            if let Action::Register { name, owner, .. } = action
+                && let Rejection::NameTaken { current } = rejection
+                && let Holder::Owner(_, current_owner) = &current.holder
+                && current_owner == owner
             {
                 eprintln!("the lease differs: unregister {name} first, or add --takeover");
             }
@@ -106,22 +118,26 @@ pub(super) fn print_query_result(
     if reply.provenance.is_sure == Some(false) {
         eprintln!("{UNSURE_NOTE}");
     }
-    match (&reply.value, format) {
-        (QueryResult::Rejected(rejection), _) => {
-            return print_rejection_in(mode, rejection, query_subject(query), format);
-        }
-        (result, Format::Json) => print_result_json(query, result, reply),
-        (result, Format::Text) => {
-            match is_empty_list(result) {
-                true => println!("none {}", which_registry(mode)),
-                false => print_result_text(result),
-            }
-            print_provenance(&reply.provenance);
-        }
+
+    let result = &reply.value;
+    if let QueryResult::Rejected(rejection) = result {
+        return print_rejection_in(mode, rejection, query_subject(query), format);
     }
+    if format == Format::Json {
+        print_result_json(query, result, &reply.revision);
+        return Exit::Yes;
+    }
+
+    if is_empty_list(result) {
+        println!("none {}", which_registry(mode));
+    } else {
+        print_result_text(result);
+    }
+    print_provenance(&reply.provenance);
     Exit::Yes
 }
 
+/// Returns whether the result is a list without items and without a further page.
 fn is_empty_list(result: &QueryResult) -> bool {
     match result {
         QueryResult::Entries { entries, next } => entries.is_empty() && next.is_none(),
@@ -139,65 +155,108 @@ fn which_registry(mode: Mode) -> &'static str {
     }
 }
 
-fn print_result_json(query: &Query, result: &QueryResult, reply: &Reply<QueryResult>) {
-    let revision = &reply.revision;
-    print_json(&match (result, query) {
-        (QueryResult::Entry(entry), _) => write::entry(entry, None),
-        (QueryResult::Entries { entries, next }, Query::Members { group, .. }) => {
-            write::members(group, entries, next.as_deref(), revision)
-        }
-        (QueryResult::Entries { entries, next }, _) => {
-            write::names(entries, next.as_deref(), revision)
-        }
-        (QueryResult::Groups { groups, next }, _) => {
-            write::groups(groups, next.as_deref(), revision)
-        }
-        (QueryResult::Lease(status), _) => lease::status(status, revision),
-        (QueryResult::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
-        (QueryResult::Rejected(_), _) => return,
-    });
+fn print_result_json(query: &Query, result: &QueryResult, revision: &Revision) {
+    let json = match result {
+        QueryResult::Entry(entry) => write::entry(entry, None),
+        QueryResult::Entries { entries, next } => match query {
+            Query::Members { group, .. } => {
+                write::members(group, entries, next.as_deref(), revision)
+            }
+            _ => write::names(entries, next.as_deref(), revision),
+        },
+        QueryResult::Groups { groups, next } => write::groups(groups, next.as_deref(), revision),
+        QueryResult::Lease(status) => lease::status(status, revision),
+        QueryResult::Leases { leases, next } => lease::list(leases, next.as_deref(), revision),
+        QueryResult::Rejected(_) => return,
+    };
+    print_json(&json);
 }
 
 fn print_result_text(result: &QueryResult) {
     match result {
-        QueryResult::Entry(entry) => println!("{}", entry_table(&[entry])),
-        QueryResult::Entries { entries, next } => {
-            let table = || entry_table(&entries.iter().collect::<Vec<_>>());
-            println!("{}", if entries.is_empty() { "none".to_owned() } else { table() });
-            print_next(next.as_deref());
-        }
+        QueryResult::Entry(entry) => print_entries(std::slice::from_ref(entry), None),
+        QueryResult::Entries { entries, next } => print_entries(entries, next.as_deref()),
         QueryResult::Groups { groups, next } => {
             let rows =
                 groups.iter().map(|group| vec![group.group.to_string(), group.count.to_string()]);
             print_list(&["group", "members"], rows, next.as_deref());
         }
-        QueryResult::Lease(status) => {
-            let LeaseInfo { lease, ttl_ms, credential } = &status.info;
-            let by = credential.as_ref().map_or(String::new(), |by| format!(", created by {by}"));
-            println!("lease {lease}, {ttl_ms} ms, {} ms left{by}", status.expires_in_ms);
-            if !status.entries.is_empty() {
-                println!("{}", bound_table(&status.entries));
-            }
-            print_next(status.next.as_deref());
-        }
+        QueryResult::Lease(status) => print_lease(status),
         QueryResult::Leases { leases, next } => {
-            let rows = leases.iter().map(|info| {
-                let by = info.credential.as_ref().map_or(String::new(), |by| by.to_string());
-                vec![info.lease.to_string(), info.ttl_ms.to_string(), by]
-            });
+            let rows = leases.iter().map(lease_row);
             print_list(&["lease", "ttl_ms", "credential"], rows, next.as_deref());
         }
         QueryResult::Rejected(_) => {}
     }
 }
 
-/// Prints a page of a list as a table, and how to get the next page.
+/// Prints a page of entries, which are either all names or all members.
+fn print_entries(entries: &[Entry], next: Option<&str>) {
+    let head = match entries.first().map(|entry| &entry.holder) {
+        Some(Holder::Member(..)) => ["group", "member", "token", "server", "joined", "meta"],
+        _ => ["name", "owner", "token", "server", "registered", "meta"],
+    };
+    print_list(&head, entries.iter().map(entry_row), next);
+}
+
+fn entry_row(entry: &Entry) -> Vec<String> {
+    let server =
+        if entry.hidden { format!("{} (hidden)", entry.node) } else { entry.node.to_string() };
+    vec![
+        key_of(entry).to_owned(),
+        entry.holder_text().to_owned(),
+        entry.token.to_string(),
+        server,
+        write::time(entry.since).to_string(),
+        entry.meta.as_str().to_owned(),
+    ]
+}
+
+/// Prints a lease, and a page of the names and memberships that are bound to it.
+fn print_lease(status: &LeaseStatus) {
+    let LeaseInfo { lease, ttl_ms, credential } = &status.info;
+    let creator = match credential {
+        Some(credential) => format!(", created by {credential}"),
+        None => String::new(),
+    };
+    println!("lease {lease}, {ttl_ms} ms, {} ms left{creator}", status.expires_in_ms);
+
+    if !status.entries.is_empty() {
+        let rows = status.entries.iter().map(bound_entry_row);
+        println!("{}", table(&["kind", "key", "holder", "token"], rows));
+    }
+    print_next(status.next.as_deref());
+}
+
+fn bound_entry_row(entry: &Entry) -> Vec<String> {
+    let kind = match entry.holder {
+        Holder::Owner(..) => "name",
+        Holder::Member(..) => "member",
+    };
+    vec![
+        kind.to_owned(),
+        key_of(entry).to_owned(),
+        entry.holder_text().to_owned(),
+        entry.token.to_string(),
+    ]
+}
+
+fn lease_row(info: &LeaseInfo) -> Vec<String> {
+    let credential = info.credential.as_ref().map(ToString::to_string).unwrap_or_default();
+    vec![info.lease.to_string(), info.ttl_ms.to_string(), credential]
+}
+
+/// Prints a page of a list as a table. `next` is the cursor of the next page, if there is one.
 pub(super) fn print_list(
     head: &[&str],
     rows: impl ExactSizeIterator<Item = Vec<String>>,
     next: Option<&str>,
 ) {
-    println!("{}", if rows.len() == 0 { "none".to_owned() } else { table(head, rows) });
+    if rows.len() == 0 {
+        println!("none");
+    } else {
+        println!("{}", table(head, rows));
+    }
     print_next(next);
 }
 
@@ -207,14 +266,26 @@ fn print_next(next: Option<&str>) {
     }
 }
 
-/// Prints a note if the node cannot reach all its peers, or if a write has not reached all nodes
-/// yet.
+/// Prints a note if the server cannot reach all its peers, or if a write has not yet reached as
+/// many servers as `--w` asked for.
 pub(super) fn print_provenance(provenance: &Provenance) {
-    if let Some((reached, known)) = provenance.peers.filter(|(reached, known)| reached < known) {
+    if let Some((reached, known)) = provenance.peers
+        && reached < known
+    {
         eprintln!("note: this server reaches {reached} of {known} peers");
     }
-    if let Some((have, of)) = provenance.acks.filter(|(have, of)| have < of) {
-        eprintln!("note: {have} of {of} servers have it so far");
+    if let Some((confirmed, requested)) = provenance.acks
+        && confirmed < requested
+    {
+        eprintln!("note: {confirmed} of {requested} servers have it so far");
+    }
+}
+
+/// Returns the entry's name or group.
+pub(super) fn key_of(entry: &Entry) -> &str {
+    match &entry.holder {
+        Holder::Owner(name, _) => name.as_str(),
+        Holder::Member(group, _) => group.as_str(),
     }
 }
 
@@ -228,13 +299,14 @@ pub(super) fn describe(entry: &Entry) -> String {
 
 /// Returns the name, member or lease that a rejection refers to.
 fn subject<'a>(action: &'a Action, rejection: &Rejection) -> &'a str {
-    if let (
-        Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseForeign,
-        Some(lease),
-    ) = (rejection, action.lease_bound_to())
-    {
+    let is_about_lease = matches!(
+        rejection,
+        Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseForeign
+    );
+    if is_about_lease && let Some(lease) = action.lease_bound_to() {
         return lease.as_str();
     }
+
     match action {
         Action::Register { name, .. } | Action::Unregister { name, .. } => name.as_str(),
         Action::Join { member, .. } | Action::Leave { member, .. } => member.as_str(),
@@ -243,6 +315,7 @@ fn subject<'a>(action: &'a Action, rejection: &Rejection) -> &'a str {
     }
 }
 
+/// Returns the name, member, group or lease that a query is about.
 fn query_subject(query: &Query) -> &str {
     match query {
         Query::Whereis { name, .. } => name.as_str(),
@@ -268,71 +341,45 @@ pub(super) fn print_rejection_in(
     }
 }
 
-/// Prints a rejection by the registry.
+/// Prints a rejection by the registry. `subject` is the name, member or lease that it refers to.
 pub(super) fn print_rejection(rejection: &Rejection, subject: &str, format: Format) -> Exit {
     let problem = Problem::rejected(rejection, None);
-    let row = problem.code.row();
-    match (format, problem.current) {
-        (Format::Json, _) => print_json(&write::problem(&problem)),
-        (Format::Text, Some(entry @ Entry { lease: Some(lease), .. }))
-            if problem.code == Code::MemberLeased =>
-        {
-            eprintln!(
-                "rejected, {}: {} with the lease {lease}\nlet the process that holds the member \
-                 change it, or stop that process; if you renew the lease yourself, add --lease \
-                 {lease} or use `quorate leave`",
-                row.text,
-                describe(entry)
-            );
-        }
-        (Format::Text, Some(entry)) => {
-            // The lease matters, because the same owner may hold the name under another lease.
-            let lease = entry
-                .lease
-                .as_ref()
-                .map_or("no lease".to_owned(), |lease| format!("lease {lease}"));
-            let holder = entry.holder_text();
-            let token = entry.token;
-            let revision = &entry.revision;
-            eprintln!(
-                "rejected, {}: {subject} is owned by {holder}, fencing token {token}, revision \
-                 {revision}, {lease}",
-                row.text
-            );
-        }
-        (Format::Text, None) => eprintln!("{}: {subject}", row.text.replace('_', " ")),
+    match format {
+        Format::Json => print_json(&write::problem(&problem)),
+        Format::Text => eprintln!("{}", describe_problem(&problem, subject)),
     }
     Exit::No
 }
 
-/// Returns a table of the names and memberships of a lease.
-fn bound_table(entries: &[Entry]) -> String {
-    let rows = entries.iter().map(|entry| {
-        let (kind, key, holder) = match &entry.holder {
-            Holder::Owner(name, owner) => ("name", name.to_string(), owner.to_string()),
-            Holder::Member(group, member) => ("member", group.to_string(), member.to_string()),
-        };
-        vec![kind.to_owned(), key, holder, entry.token.to_string()]
-    });
-    table(&["kind", "key", "holder", "token"], rows)
-}
-
-fn entry_table(entries: &[&Entry]) -> String {
-    let head = match entries.first().map(|entry| &entry.holder) {
-        Some(Holder::Member(..)) => ["group", "member", "token", "server", "joined", "meta"],
-        _ => ["name", "owner", "token", "server", "registered", "meta"],
+/// Describes a rejection, including the entry that caused it, if there is one.
+fn describe_problem(problem: &Problem, subject: &str) -> String {
+    let code = problem.code.row().text;
+    let Some(entry) = problem.current else {
+        return format!("{}: {subject}", code.replace('_', " "));
     };
-    let rows = entries.iter().map(|entry| {
-        let (key, holder) = match &entry.holder {
-            Holder::Owner(name, owner) => (name.to_string(), owner.to_string()),
-            Holder::Member(group, member) => (group.to_string(), member.to_string()),
-        };
-        let since = write::time(entry.since).to_string();
-        let node =
-            if entry.hidden { format!("{} (hidden)", entry.node) } else { entry.node.to_string() };
-        vec![key, holder, entry.token.to_string(), node, since, entry.meta.as_str().to_owned()]
-    });
-    table(&head, rows)
+
+    if problem.code == Code::MemberLeased
+        && let Some(lease) = &entry.lease
+    {
+        return format!(
+            "rejected, {code}: {} with the lease {lease}\nlet the process that holds the member \
+             change it, or stop that process; if you renew the lease yourself, add --lease \
+             {lease} or use `quorate leave`",
+            describe(entry)
+        );
+    }
+
+    // The lease matters, because the same owner may hold the name under another lease.
+    let lease = match &entry.lease {
+        Some(lease) => format!("lease {lease}"),
+        None => "no lease".to_owned(),
+    };
+    let holder = entry.holder_text();
+    let Entry { token, revision, .. } = entry;
+    format!(
+        "rejected, {code}: {subject} is owned by {holder}, fencing token {token}, revision \
+         {revision}, {lease}"
+    )
 }
 
 /// Returns a count with its noun, such as "1 name" or "2 names".
@@ -340,14 +387,17 @@ pub(super) fn plural(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Formats a table without borders, with two spaces between columns and a header in upper case.
 pub(super) fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(head.iter().map(|word| word.to_uppercase()));
     for row in rows {
         table.add_row(row);
     }
-    table.column_iter_mut().for_each(|column| {
+    for column in table.column_iter_mut() {
         column.set_padding((0, 2));
-    });
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+    }
+
+    let lines = table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>();
+    lines.join("\n")
 }

@@ -1,5 +1,8 @@
-//! Writes the output of commands. A failed write does not interrupt a command, whose request may
-//! already have been applied or whose servers must still be stopped.
+//! Writes the output of commands to standard output.
+//!
+//! A failed write must not interrupt a command, whose request may already have been applied or
+//! whose servers must still be stopped. The error is therefore only recorded here, and `main`
+//! reports it after the command has finished.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
