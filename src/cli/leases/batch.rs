@@ -1,7 +1,11 @@
 //! `quorate batch`: sends many commands in one request.
+//!
+//! The input is parsed in two steps. It is first split into commands, once, because standard input
+//! cannot be read twice. Each command is then parsed for the mode (`cp` or `ap`), which may not be
+//! known until a server has responded.
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_api::batch::{read_command, results};
@@ -11,7 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::entries::registry::AcksArg;
+use crate::cli::entries::flags::AcksArg;
 use crate::cli::output::{Format, print_json, print_outcome_text, print_provenance};
 
 #[derive(Args, Debug)]
@@ -30,18 +34,66 @@ pub(crate) struct BatchArgs {
 }
 
 pub(crate) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
-    let commands = match read_commands(&args) {
+    let commands = match read_commands(&args.file) {
         Ok(commands) => commands,
-        Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason)),
+        Err(error) => return Ok(error.report()),
     };
-    let execute = async |client: &Client, actions: Vec<Action>| {
-        let client = args.acks.acks.map_or_else(|| client.clone(), |nodes| client.with_acks(nodes));
-        match client.call(Call::batch(client.mode(), &actions)).await {
-            Ok(reply) => print_outcomes(&actions, &reply, args.connect.format()),
-            Err(error) => connect::report(&error),
+
+    args.connect.run(
+        Intent::Write,
+        |client| parse_commands(client.mode(), &commands),
+        async |client, actions| execute(client, &args, &actions).await,
+    )
+}
+
+/// Reads the input, and returns the JSON of each command.
+fn read_commands(file: &Path) -> Result<Vec<Box<RawValue>>, UsageError> {
+    let text = read_input(file)?;
+
+    // A bare array of commands is accepted too.
+    let commands = match text.trim_ascii_start().first() {
+        Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(&text),
+        _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),
+    };
+    let commands =
+        commands.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
+
+    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
+        return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
+    }
+    Ok(commands.into_iter().map(RawValue::to_owned).collect())
+}
+
+fn read_input(file: &Path) -> Result<Vec<u8>, UsageError> {
+    if file.as_os_str() == "-" {
+        let mut text = Vec::new();
+        std::io::stdin().lock().read_to_end(&mut text)?;
+        return Ok(text);
+    }
+    std::fs::read(file).map_err(|error| UsageError(format!("{}: {error}", file.display())))
+}
+
+fn parse_commands(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>, UsageError> {
+    let mut actions = Vec::new();
+    for (index, command) in commands.iter().enumerate() {
+        match read_command(mode, command) {
+            Ok(action) => actions.push(action),
+            Err(error) => return Err(UsageError(format!("command {}: {error}", index + 1))),
         }
+    }
+    Ok(actions)
+}
+
+async fn execute(client: &Client, args: &BatchArgs, actions: &[Action]) -> Exit {
+    let client = match args.acks.acks {
+        Some(servers) => client.with_acks(servers),
+        None => client.clone(),
     };
-    args.connect.run(Intent::Write, |client| parse(client.mode(), &commands), execute)
+
+    match client.call(Call::batch(client.mode(), actions)).await {
+        Ok(reply) => print_outcomes(actions, &reply, args.connect.format()),
+        Err(error) => connect::report(&error),
+    }
 }
 
 /// Prints the outcome of each command. Returns [`Exit::No`] if any command was rejected.
@@ -51,40 +103,12 @@ fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Forma
         let rejected = reply.value.iter().any(|outcome| matches!(outcome, Outcome::Rejected(_)));
         return if rejected { Exit::No } else { Exit::Yes };
     }
-    let mode = reply.revision.mode();
-    let exits = actions
-        .iter()
-        .zip(&reply.value)
-        .map(|(action, outcome)| print_outcome_text(action, outcome, mode));
-    let exit = exits.max().unwrap_or(Exit::Yes);
+
+    let mut worst_exit = Exit::Yes;
+    for (action, outcome) in actions.iter().zip(&reply.value) {
+        let exit = print_outcome_text(action, outcome, reply.revision.mode());
+        worst_exit = worst_exit.max(exit);
+    }
     print_provenance(&reply.provenance);
-    exit
-}
-
-fn read_commands(args: &BatchArgs) -> Result<Vec<Box<RawValue>>, UsageError> {
-    let mut text = Vec::new();
-    if args.file.as_os_str() == "-" {
-        std::io::stdin().lock().read_to_end(&mut text)?;
-    } else {
-        text = std::fs::read(&args.file)
-            .map_err(|error| UsageError(format!("{}: {error}", args.file.display())))?;
-    }
-    // A bare array of commands is accepted too.
-    let commands = match text.trim_ascii_start().first() {
-        Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(&text),
-        _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),
-    };
-    let commands =
-        commands.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
-    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
-        return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
-    }
-    Ok(commands.into_iter().map(RawValue::to_owned).collect())
-}
-
-fn parse(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>, UsageError> {
-    let actions = commands.iter().enumerate().map(|(at, raw)| {
-        read_command(mode, raw).map_err(|error| UsageError(format!("command {}: {error}", at + 1)))
-    });
-    actions.collect()
+    worst_exit
 }

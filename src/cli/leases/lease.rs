@@ -1,4 +1,7 @@
 //! `quorate lease`: creates, renews, lists and revokes leases.
+//!
+//! Entries that are bound to a lease are deleted when the lease expires or is revoked. A script can
+//! keep a lease alive by running `lease keepalive` regularly, or by leaving `lease hold` running.
 
 use std::time::Duration;
 
@@ -11,8 +14,8 @@ use quorate_client::{Call, Client};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
+use crate::cli::entries::flags::{PartArgs, run_query};
 use crate::cli::entries::hold::{hold_lease, parse_ttl, reporting_client};
-use crate::cli::entries::registry::{PartArgs, run_query};
 use crate::cli::output::{
     Format, print_json, print_outcome, print_query_result, print_rejection_in,
 };
@@ -94,36 +97,14 @@ pub(crate) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         LeaseCommand::Get { lease, page, connect } => {
             query(&connect, &Query::Lease { lease, page: page.into() })
         }
-        LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
-            let [lease] = &leases[..] else {
-                return Ok(crate::cli::usage(
-                    "--token applies to a single lease: pass only one lease id",
-                ));
-            };
-            let parse = |client: &Client| {
-                let tokens = token.iter().map(|text| Token::parse(client.mode(), text));
-                let tokens = tokens.collect::<Result<Vec<_>, _>>();
-                tokens.map_err(|reason| UsageError(format!("--token: {reason}")))
-            };
-            connect.run(Intent::Write, parse, async |client, tokens| {
-                match client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await {
-                    Ok(result) => print_keep_alive(client.mode(), lease, &result, connect.format()),
-                    Err(error) => connect::report(&error),
-                }
-            })
+        LeaseCommand::Keepalive { leases, token, seen, connect } => {
+            if token.is_empty() {
+                keep_alive_each(&connect, &leases, &seen)
+            } else {
+                keep_alive_and_check(&connect, &leases, &token, &seen)
+            }
         }
-        LeaseCommand::Keepalive { leases, seen, connect, .. } => connect.call(
-            Intent::Write,
-            async |client| client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await,
-            |results, format| print_keep_alives(connect.mode(), &leases, results, format),
-        ),
-        LeaseCommand::Hold { ttl, connect } => {
-            let format = connect.format();
-            connect::run(reporting_client(&connect).map(|client| async move {
-                connect.note_holders_mode(&client);
-                Ok(hold_lease(client, ttl, format).await)
-            }))
-        }
+        LeaseCommand::Hold { ttl, connect } => hold(&connect, ttl),
     }
 }
 
@@ -143,6 +124,57 @@ fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     )
 }
 
+fn hold(connect: &Connect, ttl: Duration) -> anyhow::Result<Exit> {
+    let client = match reporting_client(connect) {
+        Ok(client) => client,
+        Err(error) => return Ok(error.report()),
+    };
+
+    crate::cli::runtime()?.block_on(async {
+        connect.note_holders_mode(&client);
+        Ok(hold_lease(client, ttl, connect.format()).await)
+    })
+}
+
+/// Renews several leases in one request, and acknowledges the conflict records in `seen`.
+fn keep_alive_each(
+    connect: &Connect,
+    leases: &[LeaseId],
+    seen: &[RecordId],
+) -> anyhow::Result<Exit> {
+    connect.call(
+        Intent::Write,
+        async |client| client.call(Call::keep_alive_each(client.mode(), leases, seen)).await,
+        |results, format| print_keep_alives(connect.mode(), leases, results, format),
+    )
+}
+
+/// Renews a single lease, and checks that it still holds the entries with these fencing tokens.
+fn keep_alive_and_check(
+    connect: &Connect,
+    leases: &[LeaseId],
+    tokens: &[String],
+    seen: &[RecordId],
+) -> anyhow::Result<Exit> {
+    let [lease] = leases else {
+        return Ok(crate::cli::usage("--token applies to a single lease: pass only one lease id"));
+    };
+
+    let execute = async |client: &Client, tokens: Vec<Token>| match client
+        .call(Call::keep_alive(client.mode(), lease, &tokens, seen))
+        .await
+    {
+        Ok(result) => print_keep_alive(client.mode(), lease, &result, connect.format()),
+        Err(error) => connect::report(&error),
+    };
+    connect.run(Intent::Write, |client| parse_tokens(client.mode(), tokens), execute)
+}
+
+fn parse_tokens(mode: Mode, texts: &[String]) -> Result<Vec<Token>, UsageError> {
+    let tokens = texts.iter().map(|text| Token::parse(mode, text)).collect::<Result<_, _>>();
+    tokens.map_err(|reason| UsageError(format!("--token: {reason}")))
+}
+
 /// Prints the result of each keep-alive. Returns [`Exit::No`] if any failed.
 fn print_keep_alives(
     mode: Mode,
@@ -154,11 +186,13 @@ fn print_keep_alives(
         print_json(&lease::kept_alive_each(mode, leases, results));
         return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
     }
-    let exits = leases
-        .iter()
-        .zip(results)
-        .map(|(lease, result)| print_keep_alive(mode, lease, result, format));
-    exits.max().unwrap_or(Exit::Yes)
+
+    let mut worst_exit = Exit::Yes;
+    for (lease, result) in leases.iter().zip(results) {
+        let exit = print_keep_alive(mode, lease, result, format);
+        worst_exit = worst_exit.max(exit);
+    }
+    worst_exit
 }
 
 /// Prints the result of one keep-alive. Returns [`Exit::No`] if the lease or one of the checked
@@ -173,18 +207,21 @@ fn print_keep_alive(
         Ok(reply) => reply,
         Err(rejection) => return print_rejection_in(mode, rejection, lease.as_str(), format),
     };
+
     if format == Format::Json {
         print_json(&lease::kept_alive(reply));
     } else {
         println!("lease {lease} is valid for another {} ms", reply.expires_in_ms);
-        reply.ended.iter().for_each(|token| println!("ended: token {token}"));
-        reply
-            .unconfirmed
-            .iter()
-            .for_each(|token| println!("not shown at this server: token {token}"));
+        for token in &reply.ended {
+            println!("ended: token {token}");
+        }
+        for token in &reply.unconfirmed {
+            println!("not shown at this server: token {token}");
+        }
         for lost in &reply.lost {
             println!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id);
         }
     }
+
     if reply.holds_all() { Exit::Yes } else { Exit::No }
 }

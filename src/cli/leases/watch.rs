@@ -1,27 +1,29 @@
 //! `quorate watch`: prints changes as they happen.
+//!
+//! The client library follows the changes, and fails over between servers. This file turns its
+//! updates into lines on standard output. Notes about the connection go to standard error.
+//!
+//! A watch can begin with the *state*, which is all matching entries, followed by the marker
+//! `Synced`. If such a watch misses changes, the client reads the state again, and returns the
+//! differences as changes, followed by another `Synced`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{
-    Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Mode, Name, Position, Revision,
-    WatchEvent, event,
+    Change, EndReason, Entry, Filter, Group, Mode, Name, Position, Revision, WatchEvent, event,
 };
-use quorate_client::{Cause, Client, Error, Watch, WatchError, WatchUpdate};
+use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tokio::time::sleep;
 
+use super::stream::{describe_interruption, run_stream};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
-use crate::cli::entries::hold::reporting_client;
-use crate::cli::output::{Format, UNSURE_NOTE};
+use crate::cli::output::{Format, UNSURE_NOTE, key_of};
 use crate::cli::stdout::write_line;
 
-/// The delay after no server has named its default mode.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const REREAD_NOTE: &str = "note: changes may have been missed, so the state was read again; \
                            only its differences were printed, and their reasons are guesses";
 
@@ -57,57 +59,23 @@ pub(crate) struct WatchArgs {
 pub(crate) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
     run_stream(
         &args.connect,
-        |client| watch(&args, client),
-        async |watch| print_updates(watch, args.connect.format(), args.count, args.initial).await,
+        |client| open_watch(&args, client),
+        async |watch| print_updates(watch, &args).await,
     )
 }
 
-/// Runs a command that prints a stream, until it ends or until SIGINT or SIGTERM. Like the stream
-/// itself, the request for the default mode waits through an outage.
-pub(crate) fn run_stream<T>(
-    connect: &Connect,
-    open: impl Fn(&Client) -> Result<T, UsageError>,
-    print: impl AsyncFnOnce(T) -> Exit,
-) -> anyhow::Result<Exit> {
-    let stream = async {
-        let client = connect::check_usage(reporting_client(connect)?, &open)?;
-        match wait_for_mode(connect, &client).await {
-            Ok(client) => Ok(print(open(&client)?).await),
-            Err(error) => Ok(connect::report(&error)),
-        }
+fn open_watch(args: &WatchArgs, client: &Client) -> Result<Watch, UsageError> {
+    let after = match &args.after {
+        Some(text) => Some(Position::parse(client.mode(), text)?),
+        None => None,
     };
-    let result = crate::cli::runtime()?.block_on(async {
-        tokio::select! {
-            result = stream => result,
-            () = crate::cli::servers::serve::stop_signal() => Ok(Exit::Yes),
-        }
-    });
-    Ok(result.unwrap_or_else(|UsageError(reason)| crate::cli::usage(&reason)))
-}
-
-async fn wait_for_mode(connect: &Connect, client: &Client) -> Result<Client, Error> {
-    let mut is_reported = false;
-    loop {
-        match connect.resolve_mode(client).await {
-            Err(ref error @ Error::NoResponse(ref causes)) if error.is_transient() => {
-                if !std::mem::replace(&mut is_reported, true) {
-                    eprintln!("{}", interruption(causes.first()));
-                }
-            }
-            result => return result,
-        }
-        sleep(RETRY_PAUSE).await;
-    }
-}
-
-fn watch(args: &WatchArgs, client: &Client) -> Result<Watch, UsageError> {
-    let after = args.after.as_ref().map(|text| Position::parse(client.mode(), text)).transpose()?;
     let watch = client.watch(Filter {
         names: args.names.clone(),
         name_prefixes: args.name_prefixes.clone(),
         groups: args.groups.clone(),
         group_prefixes: args.group_prefixes.clone(),
     });
+
     Ok(match after {
         Some(after) => watch.after(after),
         // In `ap`, the changes across a failover can only be found by comparing states.
@@ -116,67 +84,82 @@ fn watch(args: &WatchArgs, client: &Client) -> Result<Watch, UsageError> {
     })
 }
 
-async fn print_updates(
-    mut watch: Watch,
-    format: Format,
-    count: Option<u64>,
-    initial: bool,
-) -> Exit {
+/// Prints updates until the watch fails, `--count` is reached, or the reader closes the pipe.
+async fn print_updates(mut watch: Watch, args: &WatchArgs) -> Exit {
+    let format = args.connect.format();
     let mut printed = 0;
     let mut has_state = false;
+
     loop {
-        let next = watch.next().await;
-        if matches!(next, Ok(WatchUpdate::Synced)) {
+        let update = match watch.next().await {
+            Ok(update) => update,
+            Err(error) => return report_failure(error),
+        };
+
+        // Each `Synced` after the first means that the state was read again.
+        if matches!(update, WatchUpdate::Synced) {
             if has_state {
                 eprintln!("{REREAD_NOTE}");
             }
             has_state = true;
         }
-        let update = match next {
-            Ok(WatchUpdate::State(_)) if !initial => continue,
-            Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
-            Ok(update) => update,
-            Err(WatchError::Rejected(causes)) => {
-                return connect::report(&Error::NoResponse(causes));
-            }
-            Err(error) => {
-                eprintln!("quorate: {error}; watch with --initial");
-                return Exit::No;
-            }
+
+        // In `ap` the state is read even without `--initial`, but must not be printed then.
+        let update = match update {
+            WatchUpdate::State(_) if !args.initial => continue,
+            WatchUpdate::Synced if !args.initial => WatchUpdate::Progress { quorum: None },
+            update => update,
         };
-        let lines = match format {
-            Format::Json => json_lines(&update, watch.position()),
-            Format::Text => text_lines(&update),
-        };
-        for line in lines {
-            // Stop when the reader closes the pipe.
+
+        for line in render(&update, watch.position(), format) {
             if write_line(line).is_err() {
                 return Exit::Yes;
             }
             printed += 1;
-            if count.is_some_and(|count| printed >= count) {
+            if args.count.is_some_and(|count| printed >= count) {
                 return Exit::Yes;
             }
         }
     }
 }
 
-/// Describes an interruption of a stream.
-pub(crate) fn interruption(cause: &Cause) -> String {
-    format!("note: the stream is interrupted; trying each server in turn: {cause}")
+fn report_failure(error: WatchError) -> Exit {
+    match error {
+        WatchError::Rejected(causes) => connect::report(&Error::NoResponse(causes)),
+        error => {
+            eprintln!("quorate: {error}; watch with --initial");
+            Exit::No
+        }
+    }
 }
 
-/// Formats an update as JSON, with the position after it. An interruption is not an API event, so
-/// it goes to standard error.
-fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> {
-    #[derive(Serialize)]
-    struct Line<'a> {
-        event: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        position: Option<String>,
-        data: Box<RawValue>,
+/// Returns the lines that an update adds to standard output. An update that is only a note is
+/// printed to standard error instead. `position` is the position of the watch after the update.
+fn render(update: &WatchUpdate, position: Option<&Position>, format: Format) -> Vec<String> {
+    if format == Format::Json
+        && let Some(event) = to_api_event(update)
+    {
+        return vec![json_line(&event, position)];
     }
-    let watch_event = match update {
+
+    match update {
+        WatchUpdate::State(entries) => {
+            entries.iter().map(|entry| entry_line(&entry.revision, "exists", entry)).collect()
+        }
+        WatchUpdate::Change(set) => {
+            set.changes.iter().map(|change| change_line(&set.revision, change)).collect()
+        }
+        _ => {
+            print_note(update);
+            Vec::new()
+        }
+    }
+}
+
+/// Returns the event of the HTTP API for an update, or `None` if only the client library has such
+/// an update, as for an interruption.
+fn to_api_event(update: &WatchUpdate) -> Option<WatchEvent> {
+    let event = match update {
         WatchUpdate::State(entries) => WatchEvent::State(entries.clone()),
         WatchUpdate::Synced => WatchEvent::Synced,
         WatchUpdate::Change(changes) => WatchEvent::Change(Arc::new(changes.clone())),
@@ -185,64 +168,65 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
         WatchUpdate::Unsure => WatchEvent::Unsure,
         WatchUpdate::Sure => WatchEvent::Sure,
         WatchUpdate::Resync => WatchEvent::Resync,
-        WatchUpdate::Interrupted(cause) => return note(&interruption(cause)),
-        WatchUpdate::Behind | WatchUpdate::CaughtUp => return text_lines(update),
-        _ => return Vec::new(),
+        _ => return None,
     };
-    let data = String::from_utf8(event::data(&watch_event, position)).expect("JSON is UTF-8");
-    let data = RawValue::from_string(data).expect("what was written as JSON is JSON");
-    let line = Line {
-        event: event::event_name(&watch_event),
+    Some(event)
+}
+
+/// A line of JSON output.
+#[derive(Serialize)]
+struct JsonLine<'a> {
+    event: &'a str,
+    /// The position to pass to `--after`, in order to resume after this line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<String>,
+    data: Box<RawValue>,
+}
+
+fn json_line(watch_event: &WatchEvent, position: Option<&Position>) -> String {
+    let data = String::from_utf8(event::data(watch_event, position)).expect("JSON is UTF-8");
+    let line = JsonLine {
+        event: event::event_name(watch_event),
         position: position.map(Position::to_string),
-        data,
+        data: RawValue::from_string(data).expect("what was written as JSON is JSON"),
     };
-    vec![serde_json::to_string(&line).expect("strings and raw JSON always serialise")]
+    serde_json::to_string(&line).expect("strings and raw JSON always serialise")
 }
 
-/// Returns a line for each change. Notes go to standard error.
-fn text_lines(update: &WatchUpdate) -> Vec<String> {
-    match update {
-        WatchUpdate::State(entries) => {
-            entries.iter().map(|entry| line(&entry.revision, "exists", entry, "")).collect()
-        }
-        WatchUpdate::Change(changes) => {
-            changes.changes.iter().map(|change| change_line(changes, change)).collect()
-        }
-        WatchUpdate::Stalled => note("note: this server has no leader; trying another server"),
-        WatchUpdate::Behind => note("note: changes may be more than 4 s late"),
-        WatchUpdate::CaughtUp => note("note: the watch has caught up"),
-        WatchUpdate::Unsure => note(UNSURE_NOTE),
-        WatchUpdate::Sure => note("note: the watch is now connected to a sure server"),
+fn print_note(update: &WatchUpdate) {
+    let note = match update {
+        WatchUpdate::Stalled => "note: this server has no leader; trying another server",
+        WatchUpdate::Behind => "note: changes may be more than 4 s late",
+        WatchUpdate::CaughtUp => "note: the watch has caught up",
+        WatchUpdate::Unsure => UNSURE_NOTE,
+        WatchUpdate::Sure => "note: the watch is now connected to a sure server",
         WatchUpdate::Resync => {
-            note("note: changes were missed; what was printed before may be out of date")
+            "note: changes were missed; what was printed before may be out of date"
         }
-        WatchUpdate::Interrupted(cause) => note(&interruption(cause)),
-        _ => Vec::new(),
-    }
+        WatchUpdate::Interrupted(cause) => &describe_interruption(cause),
+        _ => return,
+    };
+    eprintln!("{note}");
 }
 
-fn note(text: &str) -> Vec<String> {
-    eprintln!("{text}");
-    Vec::new()
-}
-
-fn change_line(changes: &ChangeSet, change: &Change) -> String {
-    let revision = &changes.revision;
+fn change_line(revision: &Revision, change: &Change) -> String {
     match change {
         Change::Registered { entry, previous } => {
-            let from =
-                previous.as_ref().map(|previous| format!("  from {}", previous.holder_text()));
-            line(revision, "registered", entry, &from.unwrap_or_default())
+            let line = entry_line(revision, "registered", entry);
+            match previous {
+                Some(previous) => format!("{line}  from {}", previous.holder_text()),
+                None => line,
+            }
         }
         Change::Updated { entry, .. } => {
-            line(revision, "updated", entry, &format!("  {}", entry.meta.as_str()))
+            format!("{}  {}", entry_line(revision, "updated", entry), entry.meta.as_str())
         }
         Change::Ended { entry, reason } => {
-            line(revision, "ended", entry, &format!("  {}", describe(reason)))
+            format!("{}  {}", entry_line(revision, "ended", entry), describe_end(reason))
         }
-        Change::Joined { entry } => line(revision, "joined", entry, ""),
+        Change::Joined { entry } => entry_line(revision, "joined", entry),
         Change::Left { entry, reason } => {
-            line(revision, "left", entry, &format!("  {}", describe(reason)))
+            format!("{}  {}", entry_line(revision, "left", entry), describe_end(reason))
         }
         Change::LeaseExpired { lease } => format!("{revision}  lease_expired  {lease}"),
         Change::Conflict { record } => format!(
@@ -252,15 +236,14 @@ fn change_line(changes: &ChangeSet, change: &Change) -> String {
     }
 }
 
-fn line(revision: &Revision, what: &str, entry: &Entry, more: &str) -> String {
-    let (key, holder) = match &entry.holder {
-        Holder::Owner(name, owner) => (name.as_str(), owner.as_str()),
-        Holder::Member(group, member) => (group.as_str(), member.as_str()),
-    };
-    format!("{revision}  {what}  {key}  {holder}  token {}{more}", entry.token)
+/// Returns a line such as `12  registered  billing  worker-1  token 12`.
+fn entry_line(revision: &Revision, verb: &str, entry: &Entry) -> String {
+    let key = key_of(entry);
+    let holder = entry.holder_text();
+    format!("{revision}  {verb}  {key}  {holder}  token {}", entry.token)
 }
 
-fn describe(reason: &EndReason) -> &'static str {
+fn describe_end(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "released",
         EndReason::LeaseExpired => "its lease expired",
