@@ -1,8 +1,9 @@
-//! The descendants of this process: how they are found, reaped and killed.
+//! Finds, reaps and kills the descendants of this process.
 //!
-//! On Linux, this process is a subreaper, so orphans become its children. No descendant can leave
-//! the tree, and this process has descendants exactly as long as it has children. On other systems,
-//! orphans escape.
+//! A command can start processes that outlive their parents, such as daemons. On Linux, this
+//! process makes itself a *subreaper*, so that such orphans become its own children. No descendant
+//! can then leave the tree, and this process has descendants exactly as long as it has children. On
+//! other systems, orphans escape.
 
 use std::ffi::c_int;
 use std::io;
@@ -20,15 +21,18 @@ use super::signals;
 /// If no process has exited for this long after SIGKILL, the remaining ones are considered
 /// unkillable.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two rounds of [`kill_all`].
 const KILL_PAUSE: Duration = Duration::from_millis(2);
-/// How many children are reaped between two searches for descendants.
+/// The maximum number of children that are reaped between two searches for descendants.
 const REAPED_MAX: usize = 1_000;
-/// How many process ids after that of an exited child are checked for its successor.
+/// The number of process ids that [`kill_successors`] checks.
 const SUCCESSORS: pid_t = 64;
 
 /// The result of polling the children for a state change.
 pub enum ChildEvent {
+    /// This child has exited, or has changed its state in another way that was asked for.
     Changed(pid_t, ExitStatus),
+    /// There are children, but none has changed.
     NoChange,
     NoChildren,
 }
@@ -45,6 +49,10 @@ pub fn adopt_orphans() -> io::Result<()> {
 pub fn group_of(pid: pid_t) -> pid_t {
     // SAFETY: the call touches no memory.
     unsafe { libc::getpgid(pid) }
+}
+
+pub fn own_group() -> pid_t {
+    group_of(0)
 }
 
 /// Reaps an exited child without blocking. `flags` asks `waitpid` to report other state changes
@@ -67,29 +75,36 @@ fn is_child(pid: pid_t) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| has_child(WaitId::Pid(pid)))
 }
 
+/// Returns whether such a child exists, even if it has exited. Neither blocks nor reaps.
 fn has_child(id: WaitId<'_>) -> bool {
     waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
 }
 
-/// Kills and reaps all descendants, except the `spared` processes and their descendants. Returns
+/// Kills and reaps all descendants, except the `spared` children and their descendants. Returns
 /// false if some cannot be killed.
+///
+/// This takes several rounds, because a process can fork between being listed and being killed.
 pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
-    let mut last_end = Instant::now();
-    while last_end.elapsed() < KILL_TIMEOUT {
-        let found = descendants_without(spared);
+    let mut last_exit = Instant::now();
+    while last_exit.elapsed() < KILL_TIMEOUT {
+        // While spared children exist, `NoChildren` below never occurs, so the list has to decide.
         // A child is listed until it is reaped, so an empty list has missed no descendant.
+        let found = descendants_without(spared);
         if found.is_empty() && !spared.is_empty() {
             return true;
         }
+
         for pid in found {
             signals::send(pid, libc::SIGKILL);
         }
+
         for _ in 0..REAPED_MAX {
             match next_event(0) {
                 ChildEvent::Changed(pid, _) => {
+                    // The id of a reaped child can be reused, so it is no longer spared.
                     spared.retain(|spared| *spared != pid);
                     kill_successors(pid, spared);
-                    last_end = Instant::now();
+                    last_exit = Instant::now();
                 }
                 ChildEvent::NoChange => break,
                 ChildEvent::NoChildren => return true,
@@ -103,9 +118,9 @@ pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
 /// Kills the children that were started just after a child that has exited. A process that forks
 /// and exits in a loop changes its id faster than descendants can be listed, but its new id is
 /// among the next few.
-fn kill_successors(ended: pid_t, spared: &[pid_t]) {
-    for pid in (ended + 1..=ended + SUCCESSORS).filter(|pid| !spared.contains(pid)) {
-        if is_child(pid) {
+fn kill_successors(exited: pid_t, spared: &[pid_t]) {
+    for pid in exited + 1..=exited + SUCCESSORS {
+        if !spared.contains(&pid) && is_child(pid) {
             signals::send(pid, libc::SIGKILL);
         }
     }
@@ -118,6 +133,8 @@ pub fn list() -> Vec<pid_t> {
 
 /// Returns the children of this process.
 pub fn children() -> Vec<pid_t> {
-    let found = if has_children() { list() } else { Vec::new() };
-    found.into_iter().filter(|pid| is_child(*pid)).collect()
+    if !has_children() {
+        return Vec::new();
+    }
+    list().into_iter().filter(|pid| is_child(*pid)).collect()
 }

@@ -5,11 +5,16 @@
 //!          └─ signal-probe
 //! ```
 //!
+//! Two *helpers* assist `quorate`. Both are this same executable, started under another name. The
+//! *guard* stops the command even if `quorate` is paused or killed. The *probe* finds out whether
+//! a signal to `quorate` has also reached the command.
+//!
 //! The command stays in the process group of `quorate`, so the terminal, pipelines and job control
 //! work as usual. Only the guard leaves the group, so that signals to the group do not affect it.
 //!
 //! - this file: the part that runs in the `quorate` process
-//! - [`guard`]: the process that stops the command at the deadline
+//! - [`messages`]: the protocol between `quorate` and the guard
+//! - [`guard`], [`alarm`]: the process that stops the command at the deadline, and its timer
 //! - [`descendants`]: finds, reaps and kills processes
 //! - [`relay`]: receives the signals for the command
 //! - [`probe`]: the process that detects whether the command has already received a signal
@@ -19,9 +24,11 @@
 #![allow(unsafe_code)]
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
+mod alarm;
 mod descendants;
 mod descriptors;
 mod guard;
+mod messages;
 mod probe;
 mod relay;
 mod signals;
@@ -42,8 +49,8 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::UnixStream;
 
-pub use self::guard::{Deadline, ProgramEnd};
-use self::guard::{Order, Report, Setup};
+pub use self::messages::{Deadline, ProgramEnd};
+use self::messages::{Order, Report, Setup};
 pub use self::relay::{ReceivedSignal, SignalRelay};
 use super::Exit;
 
@@ -51,10 +58,20 @@ use super::Exit;
 const SECRETS: [&str; 4] =
     ["QUORATE_CREDENTIAL", "QUORATE_CREDENTIAL_FILE", "QUORATE_TLS_KEY", "QUORATE_TLS_CERT"];
 
-/// A running command. If this value is dropped, the guard kills the command.
+/// The terms under which the command of `lock` runs.
+pub struct LockTerms {
+    /// The value of `QUORATE_FENCING_TOKEN` in the command's environment.
+    pub fencing_token: String,
+    /// The first deadline. See [`ChildProgram::extend`].
+    pub deadline: Deadline,
+}
+
+/// A running command. Dropping this value closes the socket to the guard, which then kills the
+/// command.
 pub struct ChildProgram {
+    /// The reading side of the socket to the guard.
     reports: Lines<BufReader<UnixStream>>,
-    /// The same socket as `reports`. It is non-blocking.
+    /// The writing side of the same socket. It is non-blocking, because the guard may be stopped.
     orders: std::os::unix::net::UnixStream,
     children: relay::Children,
     /// The terminal, if this process was in its foreground at the start.
@@ -62,82 +79,82 @@ pub struct ChildProgram {
 }
 
 impl ChildProgram {
-    /// Starts a command, optionally with an additional environment variable. If the command cannot
-    /// be executed, its process prints the reason and exits with 126 or 127, as in a shell.
+    /// Starts a command. Without `terms`, the command has no deadline. If the command cannot be
+    /// executed, its process prints the reason and exits with 126 or 127, as in a shell.
     pub async fn start(
         command: &[OsString],
-        variable: Option<(&str, String)>,
-        deadline: Option<Deadline>,
+        terms: Option<LockTerms>,
         relay: &SignalRelay,
     ) -> anyhow::Result<Self> {
         // If the guard is killed, its descendants are reparented to this process.
         descendants::adopt_orphans()?;
         relay.children().note_inherited();
-        let mut process = helper(guard::NAME);
-        process.envs(variable);
+
+        // The command inherits its environment from the guard.
+        let mut guard = helper(guard::NAME);
+        if let Some(terms) = &terms {
+            guard.env("QUORATE_FENCING_TOKEN", &terms.fencing_token);
+        }
         let setup = Setup {
             command: command.to_vec(),
             signals: relay.inherited().clone(),
-            deadline,
+            deadline: terms.map(|terms| terms.deadline),
             gets_terminal: true,
         };
-        let (mut program, _) = Self::prepare(process, &setup, relay.children()).await?;
+        let (mut program, _) = Self::start_guard(guard, &setup, relay.children()).await?;
 
         // Standard error stays open for this program's own messages.
         descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO]);
+
         // The command's process exists by now, so it gets every signal that the probe gets.
-        let (questions, theirs) = std::os::unix::net::UnixStream::pair()?;
-        let mut process = helper(probe::NAME);
-        process.stdin(OwnedFd::from(theirs)).stderr(Stdio::null());
-        quorate_process::tie_to_parent(&mut process);
-        let pid = relay.children().spawn(process).context("cannot start the signal probe")?;
-        relay.use_probe(probe::Probe::new(pid, questions));
+        start_probe(relay)?;
         program.order(&Order::Start);
         Ok(program)
     }
 
     /// Starts a guard, whose command waits for [`Order::Start`]. Also returns the guard's id.
-    async fn prepare(
-        mut process: Command,
+    async fn start_guard(
+        mut guard: Command,
         setup: &Setup,
         children: &relay::Children,
     ) -> anyhow::Result<(Self, libc::pid_t)> {
-        let (mut orders, theirs) = std::os::unix::net::UnixStream::pair()?;
-        process.arg(theirs.as_raw_fd().to_string());
-        descriptors::pass_on(&mut process, theirs.into());
-        let pid = children.spawn(process).context("cannot start the guard process")?;
-        guard::send(&mut orders, setup).context("the guard process has ended")?;
+        // The standard streams are the command's, so the socket gets a descriptor of its own.
+        let (mut orders, guard_socket) = std::os::unix::net::UnixStream::pair()?;
+        guard.arg(guard_socket.as_raw_fd().to_string());
+        descriptors::pass_on(&mut guard, guard_socket.into());
+        let pid = children.spawn(guard).context("cannot start the guard process")?;
+
+        // The setup may be large, so it is sent while the socket still blocks.
+        messages::send(&mut orders, setup).context("the guard process has ended")?;
         orders.set_nonblocking(true)?;
         let reports = BufReader::new(UnixStream::from_std(orders.try_clone()?)?).lines();
         let mut program =
             Self { reports, orders, children: children.clone(), terminal: own_terminal() };
-        anyhow::ensure!(
-            matches!(program.report().await, Some(Report::Ready)),
-            "the guard cannot start a process"
-        );
+
+        let Some(Report::Ready) = program.next_report().await else {
+            anyhow::bail!("the guard cannot start a process");
+        };
         Ok((program, pid))
     }
 
     /// Waits until the command and all its descendants have exited. Cancel-safe.
     pub async fn ended(&mut self) -> anyhow::Result<ProgramEnd> {
-        let end = match self.report().await {
-            Some(Report::Ended(end)) => {
-                self.children.end_helpers();
-                Ok(end)
-            }
-            Some(Report::Ready) | None => {
-                self.children.kill_descendants();
-                Err(anyhow::anyhow!("the guard process was killed, so the command was killed, too"))
-            }
+        let Some(Report::Ended(end)) = self.next_report().await else {
+            // Without a guard, nothing would enforce the deadline.
+            self.children.kill_descendants();
+            self.reclaim_terminal();
+            anyhow::bail!("the guard process was killed, so the command was killed, too");
         };
+
+        self.children.end_helpers();
         self.reclaim_terminal();
-        if end.as_ref().is_ok_and(|end| end.has_survivors) {
+        if end.has_survivors {
             STDERR.line(
                 "quorate: some processes of the command cannot be killed: they belong to another \
                  user, or are blocked in I/O",
             );
         }
-        end
+        Ok(end)
     }
 
     /// Forwards a signal, unless the command has already received it.
@@ -162,27 +179,44 @@ impl ChildProgram {
 
     fn order(&mut self, order: &Order) {
         // `ended` detects a dead guard. A guard that does not read keeps its earlier deadline.
-        let _ = guard::send(&mut self.orders, order);
+        let _ = messages::send(&mut self.orders, order);
     }
 
     /// Returns the next report, or `None` if the guard has exited.
-    async fn report(&mut self) -> Option<Report> {
-        serde_json::from_str(&self.reports.next_line().await.ok()??).ok()
+    async fn next_report(&mut self) -> Option<Report> {
+        match self.reports.next_line().await {
+            Ok(Some(line)) => serde_json::from_str(&line).ok(),
+            Ok(None) | Err(_) => None,
+        }
     }
 
     /// Takes the terminal back from a command that has taken it and was killed, such as a shell.
     fn reclaim_terminal(&self) {
-        if let (Some(terminal), Some(own)) = (&self.terminal, own_group())
-            && tcgetpgrp(terminal)
-                .is_ok_and(|foreground| test_kill_process_group(foreground).is_err())
-        {
-            let _ = tcsetpgrp(terminal, own);
+        let Some(own_group) = own_group() else { return };
+        let Some(terminal) = &self.terminal else { return };
+        let Ok(foreground) = tcgetpgrp(terminal) else { return };
+
+        let is_foreground_gone = test_kill_process_group(foreground).is_err();
+        if is_foreground_gone {
+            let _ = tcsetpgrp(terminal, own_group);
         }
     }
 }
 
-/// Runs short shell commands beside a [`ChildProgram`]. Each has a guard of its own, so that a
-/// command which is repeated forever cannot accumulate processes.
+/// Starts the signal probe, and connects the relay to it.
+fn start_probe(relay: &SignalRelay) -> anyhow::Result<()> {
+    let (socket, probe_socket) = std::os::unix::net::UnixStream::pair()?;
+    let mut process = helper(probe::NAME);
+    process.stdin(OwnedFd::from(probe_socket)).stderr(Stdio::null());
+    quorate_process::tie_to_parent(&mut process);
+
+    let pid = relay.children().spawn(process).context("cannot start the signal probe")?;
+    relay.use_probe(probe::Probe::new(pid, socket));
+    Ok(())
+}
+
+/// A shell for short commands, such as health checks, beside a [`ChildProgram`]. Each command has a
+/// guard of its own, so that a command which is repeated forever cannot accumulate processes.
 pub struct SideShell {
     children: relay::Children,
     signals: signals::InheritedSignals,
@@ -200,11 +234,14 @@ impl SideShell {
         let command = ["/bin/sh", "-c", script].map(OsString::from).to_vec();
         let setup =
             Setup { command, signals: self.signals.clone(), deadline: None, gets_terminal: false };
-        let (mut program, guard) = ChildProgram::prepare(process, &setup, &self.children).await?;
+        let (mut program, guard) =
+            ChildProgram::start_guard(process, &setup, &self.children).await?;
+
+        // If this future is cancelled, the guard has to survive in order to kill the command.
         self.children.detach(guard);
 
         program.order(&Order::Start);
-        let Some(Report::Ended(end)) = program.report().await else {
+        let Some(Report::Ended(end)) = program.next_report().await else {
             anyhow::bail!("its guard process was killed")
         };
         end.status().context("its guard process has stopped it")
@@ -213,29 +250,38 @@ impl SideShell {
 
 /// Returns this process's group, or `None` if its leader is outside the PID namespace.
 fn own_group() -> Option<Pid> {
-    Pid::from_raw(descendants::group_of(0))
+    Pid::from_raw(descendants::own_group())
 }
 
+/// Returns the controlling terminal, if this process is in its foreground.
 fn own_terminal() -> Option<File> {
-    File::open("/dev/tty")
-        .ok()
-        .filter(|terminal| tcgetpgrp(terminal).is_ok_and(|group| Some(group) == own_group()))
+    let terminal = File::open("/dev/tty").ok()?;
+    let foreground = tcgetpgrp(&terminal).ok()?;
+    if Some(foreground) == own_group() { Some(terminal) } else { None }
 }
 
 /// Returns a command that runs this program under another name. The name does not contain
 /// "quorate", so that `pkill -9 quorate` leaves the guard to do its work.
 fn helper(name: &str) -> Command {
-    // This path also works after an upgrade has replaced the file.
-    let path = Some(PathBuf::from("/proc/self/exe")).filter(|path| path.exists());
-    let path = path
-        .or_else(|| std::env::current_exe().ok())
-        .or_else(|| std::env::args_os().next().map(PathBuf::from));
-    let mut process = Command::new(path.unwrap_or_default());
+    let mut process = Command::new(own_executable());
     process.arg0(name);
     for secret in SECRETS {
         process.env_remove(secret);
     }
     process
+}
+
+fn own_executable() -> PathBuf {
+    // This path also works after an upgrade has replaced the file.
+    let running = PathBuf::from("/proc/self/exe");
+    if running.exists() {
+        return running;
+    }
+
+    if let Ok(path) = std::env::current_exe() {
+        return path;
+    }
+    std::env::args_os().next().unwrap_or_default().into()
 }
 
 /// Runs the guard or the probe, if this process was started as one.
@@ -246,12 +292,18 @@ pub fn run_helper() -> Option<ExitCode> {
         probe::NAME => probe::run,
         _ => return None,
     };
+
+    // `ps` would show the name "exe" otherwise.
     #[cfg(target_os = "linux")]
     if let Ok(name) = std::ffi::CString::new(name.as_encoded_bytes()) {
-        // SAFETY: the kernel copies the string. `ps` would show "exe" otherwise.
+        // SAFETY: the kernel copies the string.
         unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
     }
-    Some(if run().is_ok() { Exit::Yes } else { Exit::NotDone }.into())
+
+    match run() {
+        Ok(()) => Some(Exit::Yes.into()),
+        Err(_) => Some(Exit::NotDone.into()),
+    }
 }
 
 /// Exits in the same way as the command. A shell leaves a loop after Ctrl-C, and systemd considers

@@ -1,4 +1,9 @@
 //! The thread that receives all signals for `quorate`, and reaps its children.
+//!
+//! All threads block all signals, so no signal has an effect by itself. The relay's thread takes
+//! each pending signal, asks the [`Probe`] whether the whole process group has received it, and
+//! queues it as a [`ReceivedSignal`]. `lock` and `run` read that queue, and decide whether to
+//! forward the signal to the command.
 
 use std::ffi::c_int;
 use std::io;
@@ -31,6 +36,7 @@ pub struct ReceivedSignal {
 }
 
 impl ReceivedSignal {
+    /// Returns whether this is one of the usual signals to stop a program.
     pub fn asks_to_end(self) -> bool {
         !self.is_ignored && matches!(self.number, libc::SIGINT | libc::SIGTERM | libc::SIGQUIT)
     }
@@ -60,6 +66,7 @@ impl ReceivedSignal {
 pub struct SignalRelay {
     received: mpsc::Receiver<ReceivedSignal>,
     inherited: InheritedSignals,
+    /// The probe, which is set just before the command starts.
     probe: Arc<OnceLock<Probe>>,
     children: Children,
 }
@@ -69,31 +76,18 @@ impl SignalRelay {
     pub fn start() -> io::Result<Self> {
         let (sender, received) = mpsc::channel(QUEUED_MAX);
         let inherited = InheritedSignals::block_all();
-        let relay =
-            Self { received, inherited, probe: Arc::default(), children: Children::default() };
-        let inherited = relay.inherited.clone();
-        let probe = relay.probe.clone();
-        let children = relay.children.clone();
-        thread::Builder::new().name("signals".to_owned()).spawn(move || {
-            loop {
-                children.reap();
-                let number = SignalSet::all().wait();
-                if number == libc::SIGCHLD {
-                    continue;
-                }
-                let reached_group = probe.get().is_some_and(|probe| probe.has_received(number));
-                if reached_group && number <= MERGED_MAX {
-                    // The probe received a quick repetition as one merged signal, so discard the
-                    // repetition here.
-                    SignalSet::of(&[number]).take();
-                }
-                let signal =
-                    ReceivedSignal { number, reached_group, is_ignored: inherited.ignores(number) };
-                if !is_cancelled(number) && sender.blocking_send(signal).is_err() {
-                    return;
-                }
-            }
-        })?;
+        let probe = Arc::new(OnceLock::new());
+        let children = Children::default();
+
+        let relay = Self {
+            received,
+            inherited: inherited.clone(),
+            probe: probe.clone(),
+            children: children.clone(),
+        };
+        thread::Builder::new()
+            .name("signals".to_owned())
+            .spawn(move || relay_signals(&sender, &inherited, &probe, &children))?;
         Ok(relay)
     }
 
@@ -114,6 +108,39 @@ impl SignalRelay {
     }
 }
 
+/// Runs the relay's thread, until a signal arrives after the [`SignalRelay`] was dropped.
+fn relay_signals(
+    queue: &mpsc::Sender<ReceivedSignal>,
+    inherited: &InheritedSignals,
+    probe: &OnceLock<Probe>,
+    children: &Children,
+) {
+    loop {
+        // SIGCHLD is not meant for the command. It only wakes this thread to reap.
+        children.reap();
+        let number = SignalSet::all().wait();
+        if number == libc::SIGCHLD {
+            continue;
+        }
+
+        // The probe receives a quick repetition of a signal as one merged signal. The repetition is
+        // discarded here too, because it would otherwise look like a signal to this process alone.
+        let reached_group = probe.get().is_some_and(|probe| probe.has_received(number));
+        if reached_group && number <= MERGED_MAX {
+            SignalSet::of(&[number]).take();
+        }
+
+        if is_cancelled(number) {
+            continue;
+        }
+        let signal =
+            ReceivedSignal { number, reached_group, is_ignored: inherited.ignores(number) };
+        if queue.blocking_send(signal).is_err() {
+            return;
+        }
+    }
+}
+
 /// Returns whether a later signal has undone this one. A Ctrl-Z that is forwarded only after `fg`
 /// would stop the command again.
 fn is_cancelled(number: c_int) -> bool {
@@ -124,8 +151,10 @@ fn is_cancelled(number: c_int) -> bool {
     }
 }
 
-/// The children of this process: its helpers, and orphans if it is process 1. Only the holder of
-/// the lock reaps, so the id of a listed helper is never that of another process.
+/// The children of this process: its helpers (guards and the probe), and any adopted orphans.
+///
+/// A child is reaped only while `helpers` is locked, and is removed from the lists under the same
+/// lock. A listed id therefore never belongs to another process, and is safe to kill.
 #[derive(Clone, Default)]
 pub struct Children {
     helpers: Arc<Mutex<Vec<pid_t>>>,
@@ -149,6 +178,7 @@ impl Children {
         *self.inherited() = descendants::children();
     }
 
+    /// Starts a helper. The lock is taken first, so that the helper is listed before it is reaped.
     pub fn spawn(&self, mut helper: Command) -> io::Result<pid_t> {
         let mut helpers = self.helpers();
         let pid = helper.spawn()?.id() as pid_t;
@@ -169,12 +199,14 @@ impl Children {
         }
     }
 
+    /// Kills all descendants, except the inherited children and their descendants.
     pub fn kill_descendants(&self) {
         let mut helpers = self.helpers();
         descendants::kill_all(&mut self.inherited());
         helpers.clear();
     }
 
+    /// Reaps all children that have exited, without blocking.
     fn reap(&self) {
         loop {
             let mut helpers = self.helpers();

@@ -2,7 +2,8 @@
 //!
 //! `quorate`, the guard and the probe block every signal and install no handler. As a result, no
 //! blockable signal kills them, they receive signals even as process 1, and signals that `nohup`
-//! ignored stay ignored.
+//! ignored stay ignored. A blocked signal stays *pending* until the process *takes* it, with
+//! [`SignalSet::wait`] or [`SignalSet::take`].
 
 use std::ffi::c_int;
 use std::mem::zeroed;
@@ -16,13 +17,14 @@ use serde::{Deserialize, Serialize};
 /// The numbers that a signal can have on any system.
 const NUMBERS: RangeInclusive<c_int> = 1..=128;
 /// A shell reports death by signal N as this number plus N.
-const SIGNALLED: c_int = 128;
+const SIGNAL_EXIT_BASE: c_int = 128;
 /// The signals that stop a process, unless it handles them.
 pub const STOPS: [c_int; 3] = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
 
 static WAS_SIGPIPE_IGNORED: AtomicBool = AtomicBool::new(false);
 
-/// Records the inherited SIGPIPE setting before `main`, because the Rust runtime overrides it.
+/// A function that records the inherited SIGPIPE setting, which the Rust runtime overrides. The
+/// functions in the section `.init_array` run before `main`.
 #[cfg(target_os = "linux")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -33,7 +35,7 @@ static NOTE_SIGPIPE: extern "C" fn() = {
     note
 };
 
-/// A set of signals.
+/// A safe wrapper around the C library's set of signals.
 pub struct SignalSet(libc::sigset_t);
 
 // SAFETY, for all calls: each pointer is null where that is allowed, or points to an initialised
@@ -66,7 +68,7 @@ impl SignalSet {
     }
 
     /// Blocks exactly these signals in this thread. Returns those that were blocked before.
-    fn block(&self) -> Self {
+    fn set_as_mask(&self) -> Self {
         let mut before = Self::of(&[]);
         unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &self.0, &mut before.0) };
         before
@@ -75,6 +77,7 @@ impl SignalSet {
     /// Waits for one of these signals, and takes it.
     pub fn wait(&self) -> c_int {
         let mut number = 0;
+        // Try again if the wait is interrupted.
         while unsafe { libc::sigwait(&self.0, &mut number) } != 0 {}
         number
     }
@@ -82,17 +85,21 @@ impl SignalSet {
     /// Takes one of these signals, if one is pending.
     #[cfg(target_os = "linux")]
     pub fn take(&self) -> Option<c_int> {
-        Some(unsafe { libc::sigtimedwait(&self.0, ptr::null_mut(), &zeroed()) })
-            .filter(|number| *number > 0)
+        let no_wait = unsafe { zeroed::<libc::timespec>() };
+        let number = unsafe { libc::sigtimedwait(&self.0, ptr::null_mut(), &no_wait) };
+        if number > 0 { Some(number) } else { None }
     }
 
+    /// Takes one of these signals, if one is pending. Not all systems have `sigtimedwait`.
     #[cfg(not(target_os = "linux"))]
     pub fn take(&self) -> Option<c_int> {
         let pending = Self::pending();
-        NUMBERS
-            .into_iter()
-            .any(|number| self.contains(number) && pending.contains(number))
-            .then(|| self.wait())
+        for number in NUMBERS {
+            if self.contains(number) && pending.contains(number) {
+                return Some(self.wait());
+            }
+        }
+        None
     }
 }
 
@@ -104,17 +111,16 @@ pub struct InheritedSignals {
 }
 
 impl InheritedSignals {
-    /// Blocks all signals in this thread, and in the threads and processes that it starts.
+    /// Blocks all signals in this thread, and in the threads and processes that it starts. Returns
+    /// the previous settings.
     pub fn block_all() -> Self {
-        let before = SignalSet::all().block();
-        let was_ignored = |number: &c_int| match *number {
-            libc::SIGPIPE => WAS_SIGPIPE_IGNORED.load(Ordering::Relaxed),
-            number => is_ignored(number),
-        };
-        let ignored = NUMBERS.filter(was_ignored).collect();
+        let previous_mask = SignalSet::all().set_as_mask();
+        let blocked = NUMBERS.filter(|number| previous_mask.contains(*number)).collect();
+        let ignored = NUMBERS.filter(|number| was_ignored_at_start(*number)).collect();
+
         // A process that ignores SIGCHLD cannot wait for its children.
-        set_ignored(libc::SIGCHLD, false);
-        Self { blocked: NUMBERS.filter(|number| before.contains(*number)).collect(), ignored }
+        set_action(libc::SIGCHLD, SignalAction::Default);
+        Self { blocked, ignored }
     }
 
     pub fn ignores(&self, number: c_int) -> bool {
@@ -123,10 +129,20 @@ impl InheritedSignals {
 
     /// Gives this process the inherited settings.
     pub fn restore(&self) {
-        for changed in [libc::SIGPIPE, libc::SIGCHLD] {
-            set_ignored(changed, self.ignores(changed));
+        // The Rust runtime has changed the action of SIGPIPE, and `block_all` that of SIGCHLD.
+        for number in [libc::SIGPIPE, libc::SIGCHLD] {
+            let action =
+                if self.ignores(number) { SignalAction::Ignore } else { SignalAction::Default };
+            set_action(number, action);
         }
-        SignalSet::of(&self.blocked).block();
+        SignalSet::of(&self.blocked).set_as_mask();
+    }
+}
+
+fn was_ignored_at_start(number: c_int) -> bool {
+    match number {
+        libc::SIGPIPE => WAS_SIGPIPE_IGNORED.load(Ordering::Relaxed),
+        _ => is_ignored(number),
     }
 }
 
@@ -139,9 +155,18 @@ fn is_ignored(number: c_int) -> bool {
     }
 }
 
-fn set_ignored(number: c_int, is_ignored: bool) {
+enum SignalAction {
+    Default,
+    Ignore,
+}
+
+fn set_action(number: c_int, action: SignalAction) {
+    let handler = match action {
+        SignalAction::Default => libc::SIG_DFL,
+        SignalAction::Ignore => libc::SIG_IGN,
+    };
     // SAFETY: neither action runs code of this process.
-    unsafe { libc::signal(number, if is_ignored { libc::SIG_IGN } else { libc::SIG_DFL }) };
+    unsafe { libc::signal(number, handler) };
 }
 
 /// Sends a signal to a process, or to a group if the id is negative. Errors are ignored, because
@@ -152,13 +177,21 @@ pub fn send(to: libc::pid_t, number: c_int) {
     unsafe { libc::kill(to, number) };
 }
 
-/// Lets a signal have its default effect on this process.
+pub fn send_to_group(group: libc::pid_t, number: c_int) {
+    send(-group, number);
+}
+
+/// Lets a signal have its default effect on this process. If the signal stops the process, this
+/// function returns after the process has been resumed.
 pub fn raise(number: c_int) {
-    set_ignored(number, false);
+    set_action(number, SignalAction::Default);
     // SAFETY: the call touches no memory.
     unsafe { libc::raise(number) };
+
+    // The signal is now pending. It takes effect as soon as it is unblocked.
     let others = NUMBERS.filter(|other| *other != number).collect::<Vec<_>>();
-    SignalSet::of(&others).block().block();
+    let previous_mask = SignalSet::of(&others).set_as_mask();
+    previous_mask.set_as_mask();
 }
 
 /// Kills this process with a signal.
@@ -167,7 +200,9 @@ pub fn die_of(number: c_int) -> ! {
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+
     raise(number);
+
     // Process 1 cannot kill itself with a signal.
-    std::process::exit(SIGNALLED + number)
+    std::process::exit(SIGNAL_EXIT_BASE + number)
 }

@@ -1,8 +1,11 @@
 //! Terminal handling for a command that creates its own process group, as `timeout` does.
 //!
-//! Started directly from a shell, such a command would already lead its job and stay in the
-//! foreground. Under `quorate` it leaves the group that the shell knows, so the guard hands the
-//! terminal to the new group.
+//! A shell puts each *job*, which is a command or a pipeline, in a process group. Only the group in
+//! the terminal's *foreground* may read from the terminal, and receives Ctrl-C.
+//!
+//! Started directly from a shell, a command like `timeout` would already lead its job's group, and
+//! would stay in the foreground. Under `quorate` it leaves the group that the shell knows, so the
+//! guard hands the terminal to the new group.
 
 use std::fs::File;
 use std::io;
@@ -14,11 +17,12 @@ use libc::pid_t;
 use rustix::process::{Pid, setpgid, setsid};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
-use super::descendants::group_of;
+use super::descendants::{group_of, own_group};
 
 /// The terminal of a job that consists only of `quorate`.
 pub struct JobTerminal {
     file: File,
+    /// The process group of `quorate`, which the shell knows as the job.
     job: Pid,
 }
 
@@ -26,9 +30,12 @@ impl JobTerminal {
     /// Moves the command to the foreground, if it leads a process group and the job is in the
     /// foreground. Returns true on success.
     pub fn hand_to(&self, command: pid_t) -> bool {
-        group_of(command) == command
-            && tcgetpgrp(&self.file) == Ok(self.job)
-            && Pid::from_raw(command).is_some_and(|group| tcsetpgrp(&self.file, group).is_ok())
+        if group_of(command) != command || tcgetpgrp(&self.file) != Ok(self.job) {
+            return false;
+        }
+
+        let Some(group) = Pid::from_raw(command) else { return false };
+        tcsetpgrp(&self.file, group).is_ok()
     }
 }
 
@@ -38,26 +45,38 @@ impl JobTerminal {
 /// session. The guard therefore stays in the session if a shell can resume the job, and leaves the
 /// session otherwise.
 pub fn leave_group(wants_terminal: bool) -> io::Result<Option<JobTerminal>> {
-    let group = group_of(0);
-    // SAFETY: the call touches no memory.
-    let session = unsafe { libc::getsid(0) };
-    let (Ok(file), Some(job), true) =
-        (File::open("/dev/tty"), Pid::from_raw(group), group != session)
-    else {
+    let group = own_group();
+    let Some(terminal) = open_job_terminal(group) else {
         setsid()?;
         return Ok(None);
     };
     setpgid(None, None)?;
+
     // A script or a pager in the same job needs the terminal itself.
-    let is_alone = group == parent_id() as pid_t
-        && !is_pipe(io::stdout().as_fd())
-        && !is_pipe(io::stderr().as_fd());
-    Ok((wants_terminal && is_alone).then_some(JobTerminal { file, job }))
+    let quorate_leads_job = group == parent_id() as pid_t;
+    let is_alone =
+        quorate_leads_job && !is_pipe(io::stdout().as_fd()) && !is_pipe(io::stderr().as_fd());
+    if wants_terminal && is_alone { Ok(Some(terminal)) } else { Ok(None) }
 }
 
-/// Treats a socket as a pipe, because some shells build pipelines from sockets.
+/// Returns the controlling terminal, if this process group is a job that a shell can resume.
+fn open_job_terminal(group: pid_t) -> Option<JobTerminal> {
+    // SAFETY: the call touches no memory.
+    let session = unsafe { libc::getsid(0) };
+    let file = File::open("/dev/tty").ok()?;
+    let job = Pid::from_raw(group)?;
+
+    // A shell with job control gives each job a group other than the session leader's.
+    if group == session {
+        return None;
+    }
+    Some(JobTerminal { file, job })
+}
+
+/// Returns whether a stream is a pipe. A socket counts too, because some shells build pipelines
+/// from sockets.
 fn is_pipe(stream: BorrowedFd<'_>) -> bool {
-    let metadata = stream.try_clone_to_owned().and_then(|stream| File::from(stream).metadata());
-    metadata
-        .is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
+    let Ok(copy) = stream.try_clone_to_owned() else { return false };
+    let Ok(metadata) = File::from(copy).metadata() else { return false };
+    metadata.file_type().is_fifo() || metadata.file_type().is_socket()
 }
