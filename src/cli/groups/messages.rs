@@ -1,4 +1,11 @@
 //! `quorate send` and `publish` send messages to names and groups; `quorate inbox` prints them.
+//!
+//! A message goes to the *inbox* of a name's owner, or of each member of a group. An inbox is a
+//! stream that the receiver keeps open, so a message that nobody is reading is not delivered. If a
+//! reader is too slow or loses its connection, its stream has a *gap* in place of the messages that
+//! it may have missed.
+
+use std::io::ErrorKind;
 
 use clap::Args;
 use quorate_api::{
@@ -12,9 +19,12 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::leases::watch::{interruption, run_stream};
+use crate::cli::leases::stream::{describe_interruption, run_stream};
 use crate::cli::output::{Format, print_json, print_rejection_in};
 use crate::cli::stdout::write_line;
+
+/// The expected length of the JSON response to a message, in bytes.
+const SENT_JSON_LEN: usize = 32;
 
 #[derive(Args, Debug)]
 pub(crate) struct SendArgs {
@@ -57,7 +67,8 @@ pub(crate) struct InboxArgs {
 }
 
 impl MessageArgs {
-    fn json(&self) -> Result<Box<RawValue>, UsageError> {
+    /// Returns the message as JSON. With `--text`, that is a JSON string.
+    fn to_json(&self) -> Result<Box<RawValue>, UsageError> {
         let message = if self.text {
             to_raw_value(&self.message)?
         } else {
@@ -67,11 +78,13 @@ impl MessageArgs {
                 )
             })?
         };
+
         // The client checks this too, but only after a server has named its default mode.
-        match message.get().len() {
-            0..=MESSAGE_LEN_MAX => Ok(message),
-            len => Err(IdentError::TooLong { what: "a message", len, max: MESSAGE_LEN_MAX }.into()),
+        let len = message.get().len();
+        if len > MESSAGE_LEN_MAX {
+            return Err(IdentError::TooLong { what: "a message", len, max: MESSAGE_LEN_MAX }.into());
         }
+        Ok(message)
     }
 }
 
@@ -80,7 +93,7 @@ pub(crate) fn send(args: SendArgs) -> anyhow::Result<Exit> {
     let format = connect.format();
     connect.run(
         Intent::Write,
-        |_| message.json(),
+        |_| message.to_json(),
         async |client, message| match client.send(&name, &message).await {
             Ok(receivers) => print_sent(receivers, format),
             Err(Error::Rejected(rejection)) => {
@@ -96,7 +109,7 @@ pub(crate) fn publish(args: PublishArgs) -> anyhow::Result<Exit> {
     let format = connect.format();
     connect.run(
         Intent::Write,
-        |_| message.json(),
+        |_| message.to_json(),
         async |client, message| match client.publish(&group, &message).await {
             Ok(receivers) => print_sent(receivers, format),
             Err(error) => connect::report(&error),
@@ -107,7 +120,7 @@ pub(crate) fn publish(args: PublishArgs) -> anyhow::Result<Exit> {
 /// Prints the number of inboxes that received the message.
 fn print_sent(receivers: u64, format: Format) -> Exit {
     match (format, receivers) {
-        (Format::Json, _) => print_json(&write::bytes(32, &SentBody { receivers })),
+        (Format::Json, _) => print_json(&write::bytes(SENT_JSON_LEN, &SentBody { receivers })),
         (Format::Text, 0) => println!("sent, but nobody is reading"),
         (Format::Text, 1) => println!("delivered to 1 inbox"),
         (Format::Text, _) => println!("delivered to {receivers} inboxes"),
@@ -126,40 +139,57 @@ pub(crate) fn inbox(args: InboxArgs) -> anyhow::Result<Exit> {
     )
 }
 
+/// Prints messages and gaps until `count` is reached, the inbox fails, or the reader of standard
+/// output closes the pipe.
 async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Exit {
     let mut printed = 0;
     loop {
-        let update = match inbox.next().await {
-            Ok(update) => update,
-            Err(error) => return connect::report(&error),
-        };
-        let line = match (&update, format) {
-            (InboxUpdate::Interrupted(cause), _) => {
-                eprintln!("{}", interruption(cause));
+        let written = match inbox.next().await {
+            Ok(InboxUpdate::Message(message)) => print_message(&message, format),
+            Ok(InboxUpdate::Gap { lost }) => print_gap(lost, format),
+            Ok(InboxUpdate::Interrupted(cause)) => {
+                eprintln!("{}", describe_interruption(&cause));
                 continue;
             }
-            (InboxUpdate::Gap { lost }, Format::Text) => {
-                eprintln!("{}", describe_gap(*lost));
-                None
-            }
-            (InboxUpdate::Gap { lost }, Format::Json) => {
-                Some(json(&InboxLine::Gap { lost: *lost }))
-            }
-            (InboxUpdate::Message(message), Format::Text) => Some(text(message)),
-            (InboxUpdate::Message(message), Format::Json) => {
-                Some(json(&InboxLine::Message(message_body(message))))
-            }
-            _ => continue,
+            Ok(_) => continue,
+            Err(error) => return connect::report(&error),
         };
-        // Stop when the reader closes the pipe.
-        if line.is_some_and(|line| write_line(line).is_err()) {
+        if written.is_err() {
             return Exit::Yes;
         }
+
         printed += 1;
         if count.is_some_and(|count| printed >= count) {
             return Exit::Yes;
         }
     }
+}
+
+fn print_message(message: &InboxMessage, format: Format) -> Result<(), ErrorKind> {
+    if format == Format::Json {
+        return print_json_line(&InboxLine::Message(message_body(message)));
+    }
+
+    let InboxMessage { to, token, text, .. } = message;
+    let kind = match to {
+        Recipient::Name(_) => "name",
+        Recipient::Group(_) => "group",
+    };
+    write_line(format!("{kind}  {}  token {token}  {text}", to.key()))
+}
+
+fn print_gap(lost: Option<u64>, format: Format) -> Result<(), ErrorKind> {
+    if format == Format::Json {
+        return print_json_line(&InboxLine::Gap { lost });
+    }
+
+    match lost {
+        Some(lost) => eprintln!("note: {lost} messages are missing here: this reader was too slow"),
+        None => {
+            eprintln!("note: the connection was lost for a moment: messages may be missing here")
+        }
+    }
+    Ok(())
 }
 
 /// A line of JSON output. A gap from the server always has a count. A gap without a count means
@@ -171,23 +201,6 @@ enum InboxLine<'a> {
     Gap { lost: Option<u64> },
 }
 
-fn json(line: &InboxLine) -> String {
-    serde_json::to_string(line).expect("strings and raw JSON always serialise")
-}
-
-fn text(message: &InboxMessage) -> String {
-    let kind = match &message.to {
-        Recipient::Name(_) => "name",
-        Recipient::Group(_) => "group",
-    };
-    format!("{kind}  {}  token {}  {}", message.to.key(), message.token, message.text)
-}
-
-fn describe_gap(lost: Option<u64>) -> String {
-    match lost {
-        Some(lost) => format!("note: {lost} messages are missing here: this reader was too slow"),
-        None => {
-            "note: the connection was lost for a moment: messages may be missing here".to_owned()
-        }
-    }
+fn print_json_line(line: &InboxLine) -> Result<(), ErrorKind> {
+    write_line(serde_json::to_string(line).expect("strings and raw JSON always serialise"))
 }

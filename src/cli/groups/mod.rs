@@ -1,4 +1,4 @@
-//! The further commands for groups, and messages.
+//! `run`, and the commands for messages. `join` and `members` are in [`super::entries`].
 //!
 //! - [`run`]: keeps a program in a group while it is healthy
 //! - [`run_check`]: the health check of `run`

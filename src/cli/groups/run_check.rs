@@ -1,4 +1,9 @@
-//! The health check of `quorate run`. Its probes and thresholds are those of the agent.
+//! The health check of `quorate run`, which decides when the program belongs in its group.
+//!
+//! A *probe* is one test of the program: an HTTP request, a TCP connection or a shell command. The
+//! check repeats its probe, and changes its verdict only after several equal results in a row, so
+//! that a single slow response does not take the program out of its group. The network probes and
+//! the counting are those of the agent.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -19,6 +24,10 @@ use crate::cli::program::SideShell;
 
 /// The longest pause between two checks of a program that has never been healthy.
 const STARTUP_PERIOD: Duration = Duration::from_secs(1);
+/// The smallest value of `--check-period`.
+const PERIOD_MIN: Duration = Duration::from_millis(10);
+/// The largest time that a flag accepts.
+const TIME_MAX: SignedDuration = SignedDuration::from_hours(24);
 
 #[derive(Args, Debug)]
 pub(crate) struct RunCheckArgs {
@@ -69,75 +78,78 @@ pub(crate) struct RunCheckArgs {
 /// The check of a program. Without a probe the program is always healthy.
 pub(crate) struct ProgramCheck {
     probe: Option<ProgramProbe>,
+    /// The pause between two probes, and the timeout of each.
     period: Duration,
+    /// The verdict, and the counts of consecutive results. It starts as passing, and ignores the
+    /// failures of a program that is still starting. The first success is therefore enough to join.
     tracker: HealthTracker,
-    /// True until the first success, which is enough for a program that has just started.
+    /// True until the first success.
     is_starting: bool,
 }
 
 enum ProgramProbe {
     Network(HealthProbe),
-    Command(SideShell, String),
+    Command { shell: SideShell, script: String },
 }
 
 impl ProgramCheck {
     pub fn new(args: &RunCheckArgs, shell: SideShell) -> Result<Self, UsageError> {
-        let mut network = args.check.clone();
-        match &mut network {
-            Some(HealthProbe::Http(probe)) => probe.headers.clone_from(&args.check_header),
-            _ if args.check_header.is_empty() => {}
-            _ => {
-                return Err(UsageError(
-                    "--check-header needs --check with an http:// or https:// URL".to_owned(),
-                ));
-            }
-        }
-        let command = args.check_command.clone().map(|script| ProgramProbe::Command(shell, script));
-        let failures = args.check_failures;
+        let probe = ProgramProbe::from_args(args, shell)?;
+
+        // A member is either in its group or not, so there is no stage of warning.
         let thresholds = Thresholds {
             successes: args.check_successes,
-            failures_before_warning: failures,
-            failures,
+            failures_before_warning: args.check_failures,
+            failures: args.check_failures,
         };
         Ok(Self {
-            probe: network.map(ProgramProbe::Network).or(command),
+            probe,
             period: args.check_period,
             tracker: HealthTracker::new(thresholds, HealthStatus::Passing),
             is_starting: true,
         })
     }
 
-    /// Returns when the program is healthy. Reports each reason for the wait once.
-    pub async fn healthy(&mut self, report: impl Fn(&str)) {
+    /// Probes until the program is healthy. Passes each distinct failure to `report` once.
+    pub async fn wait_until_healthy(&mut self, report: impl Fn(&str)) {
         let Some(probe) = &self.probe else { return };
+
         let mut reported = BTreeSet::new();
         loop {
             let result = probe.run(self.period).await;
-            self.is_starting &= result.is_err();
-            if !self.is_starting
-                && self.tracker.record(status_of(&result)) == HealthStatus::Passing
-                && result.is_ok()
-            {
-                return;
+            if result.is_ok() {
+                self.is_starting = false;
             }
+
+            if !self.is_starting {
+                let verdict = self.tracker.record(status_of(&result));
+                if verdict == HealthStatus::Passing && result.is_ok() {
+                    return;
+                }
+            }
+
             if let Err(error) = result
                 && reported.insert(error.clone())
             {
                 report(&error);
             }
-            sleep(if self.is_starting { self.period.min(STARTUP_PERIOD) } else { self.period })
-                .await;
+
+            let pause =
+                if self.is_starting { self.period.min(STARTUP_PERIOD) } else { self.period };
+            sleep(pause).await;
         }
     }
 
-    /// Returns when the program is no longer healthy, with the reason.
-    pub async fn unhealthy(&mut self) -> String {
+    /// Probes until the program is no longer healthy, and returns the last failure.
+    pub async fn wait_until_unhealthy(&mut self) -> String {
         let Some(probe) = &self.probe else { return pending().await };
+
         loop {
             sleep(self.period).await;
             let result = probe.run(self.period).await;
-            if let (HealthStatus::Critical, Err(error)) =
-                (self.tracker.record(status_of(&result)), result)
+            let verdict = self.tracker.record(status_of(&result));
+            if verdict == HealthStatus::Critical
+                && let Err(error) = result
             {
                 return error;
             }
@@ -146,24 +158,48 @@ impl ProgramCheck {
 }
 
 impl ProgramProbe {
+    /// Returns the probe of `--check` or `--check-command`, if there is one.
+    fn from_args(args: &RunCheckArgs, shell: SideShell) -> Result<Option<Self>, UsageError> {
+        let mut network = args.check.clone();
+        if let Some(HealthProbe::Http(probe)) = &mut network {
+            probe.headers.clone_from(&args.check_header);
+        } else if !args.check_header.is_empty() {
+            return Err("--check-header needs --check with an http:// or https:// URL".into());
+        }
+
+        if let Some(probe) = network {
+            return Ok(Some(Self::Network(probe)));
+        }
+        Ok(args.check_command.clone().map(|script| Self::Command { shell, script }))
+    }
+
+    /// Tests the program once. An error describes the failure to the user.
     async fn run(&self, limit: Duration) -> Result<(), String> {
         match self {
             Self::Network(probe) => {
-                // A plain member cannot have a warning, so that counts as a failure.
+                // A plain member cannot have a warning, so a warning counts as a failure.
                 let result = probe.run(limit).await;
                 if result.status == HealthStatus::Passing { Ok(()) } else { Err(result.output) }
             }
-            Self::Command(shell, script) => match timeout(limit, shell.run(script)).await {
-                Ok(Ok(status)) if status.success() => Ok(()),
-                Ok(Ok(status)) => {
-                    Err(format!("the check command failed ({status}); run it by hand to see why"))
-                }
-                Ok(Err(error)) => Err(format!("cannot run the check command: {error:#}")),
-                Err(_) => Err(format!(
-                    "the check command was killed after {limit:?}, which is --check-period"
-                )),
-            },
+            Self::Command { shell, script } => run_script(shell, script, limit).await,
         }
+    }
+}
+
+async fn run_script(shell: &SideShell, script: &str, limit: Duration) -> Result<(), String> {
+    // The timeout drops the shell's future, which kills the command.
+    let Ok(result) = timeout(limit, shell.run(script)).await else {
+        return Err(format!(
+            "the check command was killed after {limit:?}, which is --check-period"
+        ));
+    };
+
+    match result {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => {
+            Err(format!("the check command failed ({status}); run it by hand to see why"))
+        }
+        Err(error) => Err(format!("cannot run the check command: {error:#}")),
     }
 }
 
@@ -184,6 +220,7 @@ fn parse_probe(url: &str) -> Result<HealthProbe, &'static str> {
             redirects: Redirects::Pass,
         }),
     };
+
     probe
         .validate()
         .map_err(|_| "expected http://HOST:PORT/PATH, https://HOST:PORT/PATH or tcp://HOST:PORT")?;
@@ -203,16 +240,23 @@ fn parse_header(text: &str) -> Result<(String, String), &'static str> {
 
 /// Parses a time from zero to one day.
 pub(crate) fn parse_time(text: &str) -> Result<Duration, &'static str> {
-    let time =
-        text.parse::<SignedDuration>().ok().or((text == "0").then_some(SignedDuration::ZERO));
-    let time = time
-        .filter(|time| *time <= SignedDuration::from_hours(24))
-        .and_then(|time| time.try_into().ok());
-    time.ok_or("expected a time such as 500ms, 5s or 1m, up to 24h")
+    const EXPECTED: &str = "expected a time such as 500ms, 5s or 1m, up to 24h";
+
+    // Zero is the only time that needs no unit.
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    match text.parse::<SignedDuration>() {
+        // The conversion rejects a negative time.
+        Ok(time) if time <= TIME_MAX => Duration::try_from(time).map_err(|_| EXPECTED),
+        _ => Err(EXPECTED),
+    }
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
-    Some(parse_time(text)?)
-        .filter(|period| *period >= Duration::from_millis(10))
-        .ok_or("expected at least 10ms")
+    let period = parse_time(text)?;
+    if period < PERIOD_MIN {
+        return Err("expected at least 10ms");
+    }
+    Ok(period)
 }
