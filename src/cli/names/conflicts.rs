@@ -1,4 +1,8 @@
 //! `quorate conflicts`: lists the names that had two owners, or acknowledges a record.
+//!
+//! In `ap`, both sides of a network partition can grant the same name. When the servers notice,
+//! they choose a winner, delete the loser's entry and keep a *conflict record*. `cp` has no
+//! conflicts, so these commands always use `ap`.
 
 use clap::{Args, Subcommand};
 use quorate_api::{ConflictsBody, Mode, PAGE_LIMIT_MAX, RecordId, write};
@@ -6,8 +10,11 @@ use quorate_client::{Call, Client, Error};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent};
-use crate::cli::entries::registry::PartArgs;
+use crate::cli::entries::flags::PartArgs;
 use crate::cli::output::{Format, print_json, print_list, print_rejection};
+
+/// The initial size of the buffer for the JSON output, in bytes.
+const JSON_CAPACITY: usize = 256;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -49,6 +56,7 @@ pub(crate) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
     }
 }
 
+/// Reads one page of records if the user has passed `--limit`, and all pages otherwise.
 async fn list(client: &Client, page: &PartArgs) -> Result<ConflictsBody, Error> {
     let limit = page.limit.unwrap_or(PAGE_LIMIT_MAX);
     let mut all = client.call(Call::conflicts(page.after.as_deref(), limit)).await?;
@@ -62,9 +70,10 @@ async fn list(client: &Client, page: &PartArgs) -> Result<ConflictsBody, Error> 
 
 fn print_records(body: &ConflictsBody, format: Format) -> Exit {
     if format == Format::Json {
-        print_json(&write::bytes(256, body));
+        print_json(&write::bytes(JSON_CAPACITY, body));
         return Exit::Yes;
     }
+
     let rows = body.conflicts.iter().map(|record| {
         vec![
             record.id.clone(),
@@ -80,24 +89,26 @@ fn print_records(body: &ConflictsBody, format: Format) -> Exit {
 }
 
 fn acknowledge(id: &RecordId, connect: &Connect) -> anyhow::Result<Exit> {
+    let client = match connect.client() {
+        Ok(client) => client,
+        Err(error) => return Ok(error.report()),
+    };
+
     let format = connect.format();
-    connect::run(connect.client().map(|client| async move {
-        Ok(match client.acknowledge_conflict(id).await {
-            Ok(()) => {
-                println!(
-                    "{}",
-                    match format {
-                        Format::Json => "{\"acknowledged\":true}".to_owned(),
-                        Format::Text => format!("{id} acknowledged"),
-                    }
-                );
-                Exit::Yes
+    let runtime = crate::cli::runtime()?;
+    let exit = match runtime.block_on(client.acknowledge_conflict(id)) {
+        Ok(()) => {
+            match format {
+                Format::Json => print_json(b"{\"acknowledged\":true}"),
+                Format::Text => println!("{id} acknowledged"),
             }
-            Err(Error::Rejected(rejection)) => {
-                let subject = format!("conflict record {id} (quorate conflicts lists them)");
-                print_rejection(&rejection, &subject, format)
-            }
-            Err(error) => connect::report(&error),
-        })
-    }))
+            Exit::Yes
+        }
+        Err(Error::Rejected(rejection)) => {
+            let subject = format!("conflict record {id} (quorate conflicts lists them)");
+            print_rejection(&rejection, &subject, format)
+        }
+        Err(error) => connect::report(&error),
+    };
+    Ok(exit)
 }
