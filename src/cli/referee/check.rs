@@ -11,7 +11,7 @@ use quorate_referee::{
 use quorate_server::number;
 use rayon::prelude::*;
 
-use super::compare::print_report;
+use super::verdicts::print_report;
 use crate::cli::Exit;
 
 /// Rechecks a saved run, or checks whether histories are linearizable.

@@ -1,145 +1,24 @@
 //! `quorate compare`: runs the same workload and fault schedule on several systems, and writes a
 //! report.
 
-use std::convert::Infallible;
 use std::fs;
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FactKind, FaultChoice,
-    FaultKind, FaultKinds, FaultPlan, FinishedRun, Pace, RunPhase, RunnerError, SCENARIOS,
-    Schedule, Settings, TestEnvironment, Verdict, check_runs, compare, decides, is_in_memory,
-    leftovers, machine_facts, network, plural, shell_word, system_named, terminal_table,
-    unknown_word, write_report,
+    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultPlan, Pace,
+    RunnerError, Settings, TestEnvironment, check_runs, compare, decides, is_in_memory, leftovers,
+    machine_facts, network, shell_word, system_named, write_report,
 };
-use quorate_server::number;
 use tokio::sync::watch;
 
+use super::compare_args::{CompareArgs, Net};
+use super::plan::{default_rate, fault_choice, plan, read_scenario, slowest};
+use super::progress::Progress;
+use super::verdicts::print_report;
 use crate::cli::{Exit, usage};
-
-const DEFAULT_SECONDS: u64 = 20;
-/// Minimum length of a machine stall that is reported in the terminal.
-const STALL_SHOWN_MS: f64 = 250.0;
-
-#[derive(Args, Clone, Debug)]
-pub struct CompareArgs {
-    /// The systems to compare, separated by commas. Quorate: cp, ap, cp-stale, ap-quorum, cp-agent.
-    /// Your own: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
-    /// FILE.toml (a real server, see docs/guides/your-system.md). Other software: etcd, etcd-stale,
-    /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos
-    /// (leaderless Paxos), 2pc (two-phase commit), 3pc (three-phase commit)
-    #[arg(
-        long,
-        visible_alias = "mode",
-        value_name = "LIST",
-        value_delimiter = ',',
-        default_value = "cp,ap"
-    )]
-    pub systems: Vec<String>,
-    /// Number of servers in each system
-    #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
-    pub nodes: u16,
-    /// How long each system runs [default: 20, or as long as the faults and the systems need]
-    #[arg(long, value_name = "N", value_parser = number::<u64>(8..=600))]
-    pub seconds_per_system: Option<u64>,
-    /// Repeat the workload and faults of the run that had this seed [default: random]
-    #[arg(long, value_name = "N")]
-    pub seed: Option<u64>,
-    #[arg(long, value_name = "LIST", help = faults_help())]
-    pub faults: Option<FaultChoice>,
-    #[arg(
-        long,
-        value_name = "NAME|FILE",
-        help = format!(
-            "Run a scenario with regions and timed steps, from a TOML file (see \
-             docs/guides/scenarios.md) or a built-in one: {}",
-            scenario_names().join(", ")
-        ),
-        conflicts_with_all = ["faults", "nodes", "seconds_per_system", "schedule"]
-    )]
-    pub scenario: Option<String>,
-    /// Print a built-in scenario, as a starting point for your own
-    #[arg(long, value_name = "NAME", value_parser = scenario_names(), exclusive = true)]
-    pub print_scenario: Option<String>,
-    /// Repeat the exact faults of another run, from its schedule.json
-    #[arg(
-        long,
-        value_name = "FILE",
-        conflicts_with_all = ["faults", "seed", "nodes", "seconds_per_system"]
-    )]
-    pub schedule: Option<PathBuf>,
-    /// How partitions are created: loopback (by the servers themselves), or netns (by the kernel,
-    /// between network namespaces; needs Linux and root)
-    #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
-    pub net: Net,
-    /// Total requests per second to each system [default: 200, or 20 if a Maelstrom node takes
-    /// part, except for lin-kv under --faults stress; less in a run of several minutes]. For
-    /// lin-kv, this is an upper limit
-    #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
-    pub rate: Option<u32>,
-    /// The directory for the results, which must be on a real disk [default:
-    /// quorate-runs/TIME-SEED]
-    #[arg(long, value_name = "DIR")]
-    pub out: Option<PathBuf>,
-    /// Open the HTML report in a browser
-    #[arg(long)]
-    pub open: bool,
-}
-
-fn faults_help() -> String {
-    let kinds = FaultKind::ALL.map(FaultKind::as_str).join(", ");
-    format!(
-        "Comma-separated kinds of fault, which are injected in turn: {kinds}. Use none for no \
-         faults, or stress for many short faults that target consensus bugs [default: halves, or \
-         stress with maelstrom:COMMAND]"
-    )
-}
-
-fn scenario_names() -> [&'static str; SCENARIOS.len()] {
-    SCENARIOS.map(|(name, _)| name)
-}
-
-/// Returns the text of a built-in scenario, or else of a file.
-fn read_scenario(name: &str) -> Result<String, String> {
-    if let Some((_, text)) = SCENARIOS.iter().find(|(known, _)| *known == name) {
-        return Ok((*text).to_owned());
-    }
-    fs::read_to_string(name).map_err(|error| match name.contains(['.', '/']) {
-        true => format!("cannot read {name}: {error}"),
-        false => unknown_word("scenario", name, &scenario_names()),
-    })
-}
-
-/// The mechanism that creates network partitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Net {
-    /// The nodes drop the traffic themselves.
-    Loopback,
-    /// The kernel drops packets between network namespaces.
-    Netns,
-}
-
-impl Net {
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Net::Loopback => "loopback",
-            Net::Netns => "netns",
-        }
-    }
-}
-
-fn parse_net(text: &str) -> Result<Net, String> {
-    let known = [Net::Loopback, Net::Netns].into_iter().find(|net| net.as_str() == text);
-    known.ok_or_else(|| format!("unknown --net {text:?}: use loopback or netns"))
-}
 
 /// Runs the comparison, prints the table and the page's path.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
@@ -251,160 +130,9 @@ fn run_in(
     Ok(Some(exit))
 }
 
-/// Prints the table and the page's path, and returns the exit code of the verdicts.
-pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
-    println!("{}", terminal_table(checked, width()));
-    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-        for warning in run.facts_of(FactKind::Warning) {
-            eprintln!("quorate: {}: {warning}", found.system);
-        }
-        for reason in run.facts_of(FactKind::Unfinished) {
-            eprintln!("quorate: {}: the run could not be finished: {reason}", found.system);
-        }
-        let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
-        if longest >= STALL_SHOWN_MS {
-            let stalls = format!(
-                "{} stalled {}, for up to {longest:.0} ms",
-                run.what_stalls(),
-                plural(found.stalls_ms.len(), "time")
-            );
-            eprintln!(
-                "quorate: {}: {stalls}; delays caused by a stall do not count as violations",
-                found.system
-            );
-        }
-    }
-    println!("The full report, with the timeline and every guarantee and figure:");
-    println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
-
-    let is_unfinished = |run: &FinishedRun| run.early_end().is_some();
-    match checked.verdict() {
-        Some(Verdict::Violated) => Exit::No,
-        _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,
-        // No system ran to its end, so nothing is known.
-        None if checked.set.runs.iter().all(is_unfinished) => Exit::Unknown,
-        Some(Verdict::Holds) | None => Exit::Yes,
-        Some(Verdict::Unknown) => Exit::Unknown,
-    }
-}
-
-/// Returns the faults to inject.
-fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
-    if let Some(path) = &args.schedule {
-        let text = fs::read_to_string(path)
-            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        let schedule = Schedule::read(&text).map_err(|error| {
-            let is_scenario = path.extension().is_some_and(|extension| extension == "toml");
-            let advice = if is_scenario { ". Pass a scenario with --scenario" } else { "" };
-            format!("{}: {error}{advice}", path.display())
-        })?;
-        let plan = FaultPlan::from(schedule);
-        if plan.deployment.is_some() {
-            check_scenario(systems, &plan, args.net)?;
-        }
-        return Ok(plan);
-    }
-    let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    if let Some(name) = &args.scenario {
-        let plan =
-            FaultPlan::of_scenario(&read_scenario(name)?, seed).map_err(|error| {
-                match name.ends_with(".json") {
-                    true => format!("{name} is not a scenario: pass a schedule with --schedule"),
-                    false => format!("{name}: {error}"),
-                }
-            })?;
-        check_scenario(systems, &plan, args.net)?;
-        return Ok(plan);
-    }
-    let choice = fault_choice(args, systems);
-    check_faults(systems, choice.required_kinds(), args.net)?;
-    let nodes = usize::from(args.nodes);
-    let fault_ms = slowest(systems).fault_ms();
-    match choice {
-        FaultChoice::Turns(kinds) => {
-            let needed = FaultPlan::seconds_for(&kinds, fault_ms);
-            let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
-            FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
-                .map_err(|error| error.to_string())
-        }
-        FaultChoice::Stress => {
-            let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
-            FaultPlan::stress(args.seconds_per_system, nodes, seed, fault_ms, &is_supported)
-                .map_err(|error| error.to_string())
-        }
-    }
-}
-
-/// Returns the user's choice of faults, or else the first default of a system that suits them all.
-fn fault_choice(args: &CompareArgs, systems: &[Entrant]) -> FaultChoice {
-    let mut defaults = systems.iter().filter_map(|entrant| entrant.system.default_faults());
-    let suitable =
-        defaults.find(|choice| check_faults(systems, choice.required_kinds(), args.net).is_ok());
-    args.faults
-        .clone()
-        .or(suitable)
-        .unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
-}
-
 /// Creates the systems without running them, to validate their names and query their capabilities.
 fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
     entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new()))
-}
-
-/// Rejects faults that are unsupported by a system that affects the exit code, because its verdict
-/// would be unknown at best.
-fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
-    for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
-        let obstacle = |kind: &FaultKind| {
-            kind.actions()
-                .into_iter()
-                .find_map(|action| system.rules_out(action, net == Net::Netns))
-        };
-        if let Some((kind, reason)) = kinds.iter().find_map(|kind| Some((kind, obstacle(kind)?))) {
-            let possible = FaultKinds(
-                FaultKind::ALL.into_iter().filter(|kind| obstacle(kind).is_none()).collect(),
-            );
-            return Err(format!(
-                "{} does not support the fault {kind} ({reason}). Choose --faults from {possible}",
-                system.name()
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Rejects a scenario that any system cannot go through, because its figures would be misleading.
-fn check_scenario(systems: &[Entrant], plan: &FaultPlan, net: Net) -> Result<(), String> {
-    for Entrant { system, .. } in systems {
-        let obstacle = |action| system.rules_out(action, net == Net::Netns);
-        let name = system.name();
-        if let Some(reason) = obstacle(ActionName::Delay)
-            && !plan.regions().latency().is_empty()
-        {
-            return Err(format!("{name} cannot run with latency between regions ({reason})"));
-        }
-        for fault in &plan.faults {
-            if let Some(reason) = obstacle(fault.action.name()) {
-                let step = fault.as_step();
-                return Err(format!(
-                    "{name} does not support the step \"{step}\" ({reason}). Change the step, or \
-                     remove {name} from --systems"
-                ));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn slowest(entrants: &[Entrant]) -> Pace {
-    entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
-}
-
-/// Returns the usual rate, or a lower one if the run is too long for that.
-fn default_rate(entrants: &[Entrant], plan: &FaultPlan, pace: Pace) -> u32 {
-    let settings = Settings::default();
-    let limit = |entrant: &Entrant| settings.rate_max(plan, entrant.system.capabilities());
-    entrants.iter().map(limit).fold(pace.rate.unwrap_or(settings.rate), u32::min)
 }
 
 /// Creates an environment in which systems store their data under `out`.
@@ -489,13 +217,6 @@ fn interrupted() -> watch::Receiver<bool> {
     receiver
 }
 
-/// Returns the width of the terminal, or a readable default if the output is not a terminal.
-fn width() -> u16 {
-    let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    let terminal = || rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
-    asked.or_else(terminal).filter(|columns| *columns > 0).unwrap_or(100)
-}
-
 /// Opens the report in a browser. A failure is not fatal, because the path has been printed.
 fn open(page: &Path) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
@@ -507,59 +228,5 @@ fn open(page: &Path) {
         .spawn();
     if let Err(error) = quiet {
         eprintln!("quorate: cannot open the page ({opener}: {error})");
-    }
-}
-
-/// A progress bar on a terminal, or one line per phase otherwise.
-struct Progress {
-    bar: ProgressBar,
-    length_ms: u64,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    /// Number of completed runs.
-    done: u64,
-    /// When the current run sent its first request.
-    began: Option<Instant>,
-}
-
-impl Progress {
-    fn new(systems: usize, length_ms: u64) -> Self {
-        let bar = ProgressBar::new(systems as u64 * length_ms);
-        let style = ProgressStyle::with_template("{elapsed:>4} {bar:40} {percent:>3} %  {msg}");
-        bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        Self { bar, length_ms, state: Mutex::default() }
-    }
-
-    fn tell(&self, system: &str, phase: RunPhase) {
-        let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        match phase {
-            RunPhase::Calm => state.began = Some(Instant::now()),
-            RunPhase::Stopping => *state = State { done: state.done + 1, began: None },
-            _ => {}
-        }
-        let message = format!("{system}: {phase}");
-        if !std::io::stderr().is_terminal() {
-            eprintln!("{message}");
-        }
-        self.bar.set_message(message);
-    }
-
-    async fn tick(&self) -> Infallible {
-        loop {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            let state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            let run = state
-                .began
-                .map_or(0, |began| began.elapsed().as_millis() as u64)
-                .min(self.length_ms);
-            self.bar.set_position(state.done * self.length_ms + run);
-        }
-    }
-
-    fn finish(&self) {
-        self.bar.finish_and_clear();
     }
 }

@@ -1,20 +1,34 @@
-//! The referee's subcommands, one per file.
+//! The commands of the referee, which injects faults into a system, records the history of its
+//! requests, and checks that history against the system's guarantees.
+//!
+//! - [`compare_args`]: the flags of `quorate compare`
+//! - [`compare`]: runs several systems through the same faults
+//! - [`plan`]: chooses those faults, and the request rate
+//! - [`progress`]: the progress bar of a comparison
+//! - [`verdicts`]: prints the result of a comparison
+//! - [`check`]: checks a saved run or history
+//! - [`export`]: writes a history for other checkers
+//! - [`clean`]: removes the data of a comparison that was killed
 
 mod check;
 mod clean;
 mod compare;
+mod compare_args;
 mod export;
+mod plan;
+mod progress;
+mod verdicts;
 
 use clap::Subcommand;
 use quorate_referee::{FaultKind, HistoryModel, system_names};
 
-use self::compare::Net;
+use self::compare_args::{CompareArgs, Net};
 use super::Exit;
 
 #[derive(Subcommand)]
 pub enum RefereeCommand {
     /// Runs several systems through the same partitions, and reports which guarantees held
-    Compare(compare::CompareArgs),
+    Compare(CompareArgs),
     /// Rechecks a saved run, or checks whether histories are linearizable
     Check(check::CheckArgs),
     /// Exports a recorded history for Knossos or porcupine to check

@@ -5,7 +5,8 @@
 //! - [`systemd`]: what a server or an agent reports to its service manager
 //! - [`process_limits`]: the check that they have enough threads, files and memory to start
 //! - [`health`]: whether a server is alive, or ready
-//! - [`cluster`]: the cluster's status and members
+//! - [`cluster`]: changes to the cluster's members, leader and version
+//! - [`status`]: the cluster's status
 //! - [`survey`]: the check that all endpoints belong to one cluster
 //! - [`differences`]: the settings in which servers differ
 //! - [`can_stop`]: the check that a server may be taken down
@@ -24,6 +25,7 @@ mod differences;
 pub mod health;
 pub mod process_limits;
 pub mod serve;
+mod status;
 pub mod survey;
 pub mod systemd;
 pub mod tenants;

@@ -7,7 +7,7 @@ use quorate_api::{CredentialName, Mode, RegistryUsage, UsageBody, without_reserv
 use quorate_client::{Call, Client};
 use quorate_server::number;
 
-use super::cluster::size;
+use super::status::size;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError, report};
 use crate::cli::output::{plural, print_json, table};
