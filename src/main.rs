@@ -1,4 +1,4 @@
-//! The `quorate` command.
+//! The `quorate` command. This file sets up the allocator and glibc, and [`cli`] does the rest.
 
 // Commands print with these macros and with the `println!` of `cli::stdout`. Unlike the standard
 // ones, they do not panic when the reader of a pipe has exited, as `head` does. Only a command that
@@ -13,6 +13,14 @@ use std::process::ExitCode;
 /// The system's allocator takes twice as long as mimalloc for the blocks of the replicated table.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    use_one_malloc_arena();
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    use_built_in_resolver();
+    cli::main()
+}
 
 /// Restricts host lookups in a static build to `/etc/hosts` and DNS, which are built in. For any
 /// other source, glibc would load the machine's shared libraries, whose version may differ.
@@ -36,12 +44,4 @@ fn use_built_in_resolver() {
 fn use_one_malloc_arena() {
     // SAFETY: no other thread exists yet.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
-}
-
-fn main() -> ExitCode {
-    #[cfg(target_env = "gnu")]
-    use_one_malloc_arena();
-    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
-    use_built_in_resolver();
-    cli::main()
 }

@@ -27,8 +27,7 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use quorate_server::{LogQueue, STDERR, STDOUT};
-use quorate_server::{RELEASE, Versions};
+use quorate_server::{LogQueue, RELEASE, STDERR, STDOUT, Versions};
 
 use self::entries::registry;
 use self::groups::{messages, run};
@@ -36,7 +35,8 @@ use self::leases::{batch, lease, watch};
 use self::local_cluster::{dev, faults};
 use self::names::{conflicts, lock};
 use self::servers::{
-    agent, backup, cluster, completions, credential, health, serve, systemd, tenants,
+    agent, backup, cluster, completions, credential, health, process_limits, serve, systemd,
+    tenants,
 };
 
 /// The exit codes of all commands.
@@ -52,6 +52,7 @@ pub enum Exit {
     NotDone = 3,
     /// The node was removed from its cluster, so it should not be restarted.
     Removed = 4,
+    /// The arguments are wrong (`EX_USAGE` in sysexits.h).
     Usage = 64,
     /// The output could not be written. The request may have been applied.
     OutputFailed = 74,
@@ -162,98 +163,118 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Referee", &["compare", "check", "export", "clean"]),
 ];
 
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
+    // `lock` and `run` start this executable again, under other names, to watch their child.
+    if let Some(code) = program::run_helper() {
+        return code;
+    }
+
+    // Do this before parsing, which takes long enough for a SIGHUP to arrive.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
+        serve::ignore_signals();
+    }
+    let command = match parse_arguments() {
+        Ok(command) => command,
+        Err(exit) => return exit.into(),
+    };
+
+    // By default, anstream strips control characters from piped output, which would alter
+    // metadata. clap has printed its help by now, and nothing else uses colours.
+    anstream::ColorChoice::AlwaysAnsi.write_global();
+
+    // Print this error directly, because the queue of the log would need a thread.
+    if let Err(reason) = check_process_limits(&command) {
+        eprintln!("quorate: {reason}");
+        return Exit::NotDone.into();
+    }
+
+    // This configures the allocator, which must happen before the log starts a thread.
+    if let Command::Serve(_) = command {
+        quorate_server::purge_in_background();
+    }
+    start_logging(&command);
+
+    let code = match run_command(command) {
+        Ok(code) => code,
+        Err(error) => {
+            STDERR.last_line(&format!("quorate: {}", in_one_line(&error)));
+            Exit::NotDone.into()
+        }
+    };
+    finish_output(code)
+}
+
+/// Parses the arguments. If they select no command to run, prints the reason or the requested help,
+/// and returns the exit code.
+fn parse_arguments() -> Result<Command, Exit> {
+    let matches = command_line().try_get_matches();
+    match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(cli) => Ok(cli.command),
+        Err(error) => {
+            // clap returns `--help` and `--version` as errors too, but prints them to stdout.
+            let _ = error.print();
+            Err(if error.use_stderr() { Exit::Usage } else { Exit::Yes })
+        }
+    }
+}
+
 /// Returns the command line definition, with a help template that groups the commands, because clap
 /// cannot group them.
 fn command_line() -> clap::Command {
     let cli = Cli::command();
     let mut list = String::new();
-    for (heading, commands) in GROUPS {
+    for (heading, names) in GROUPS {
         list += &format!("\n{heading}:\n");
-        for command in
-            cli.get_subcommands().filter(|command| commands.contains(&command.get_name()))
-        {
+        for command in cli.get_subcommands().filter(|command| names.contains(&command.get_name())) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             list += &format!("  {:<12} {about}\n", command.get_name());
         }
     }
+
     cli.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}"
     ))
 }
 
-/// Runs the command line of this process.
-pub fn main() -> ExitCode {
-    if let Some(code) = program::run_helper() {
-        return code;
-    }
-    // Do this before parsing, which takes long enough for a SIGHUP to arrive.
-    if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
-        serve::ignore_signals();
-    }
-    let parsed =
-        command_line().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
-    let cli = match parsed {
-        Ok(cli) => cli,
-        Err(e) => {
-            let wanted = !e.use_stderr();
-            let _ = e.print();
-            return if wanted { Exit::Yes } else { Exit::Usage }.into();
-        }
+fn check_process_limits(command: &Command) -> Result<(), String> {
+    let processes = match command {
+        Command::Serve(_) | Command::Agent(_) => 1,
+        Command::Dev(args) => args.processes(),
+        _ => return Ok(()),
     };
-    // By default, anstream strips control characters from piped output, which would alter
-    // metadata. clap has printed its help by now, and nothing else uses colours.
-    anstream::ColorChoice::AlwaysAnsi.write_global();
-    let limits = match &cli.command {
-        Command::Serve(_) | Command::Agent(_) => servers::process_limits::check(1),
-        Command::Dev(args) => servers::process_limits::check(args.processes()),
-        _ => Ok(()),
-    };
-    if let Err(reason) = limits {
-        // The queue of the log would need a thread.
-        eprintln!("quorate: {reason}");
-        return Exit::NotDone.into();
-    }
-    if let Command::Serve(_) = cli.command {
-        quorate_server::purge_in_background();
-    }
-    match &cli.command {
+    process_limits::check(processes)
+}
+
+fn start_logging(command: &Command) {
+    match command {
         Command::Serve(args) => logging::start_for_node(args.node.log_format),
         Command::Agent(args) => logging::start_for_node(args.log_format),
         #[cfg(feature = "referee")]
-        Command::Referee(_) => logging::start_for_command(logging::REFEREE),
-        _ => logging::start_for_command(logging::WARNINGS),
+        Command::Referee(_) => logging::start_for_command(logging::REFEREE_FILTER),
+        _ => logging::start_for_command(logging::COMMAND_FILTER),
     }
-    let mut code = run_command(cli.command).unwrap_or_else(|e| {
-        STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
-        Exit::NotDone.into()
-    });
-    if let Some(error) = stdout::write_error() {
-        STDERR.last_line(&format!(
-            "quorate: cannot write to standard output: {error}; the output is incomplete, and \
-             the command's changes were not undone"
-        ));
-        code = Exit::OutputFailed.into();
+}
+
+/// Checks the environment variables of a server or an agent that runs under systemd.
+fn check_service_variables(command: &Command) -> Result<(), String> {
+    let name = match command {
+        Command::Serve(_) => "serve",
+        Command::Agent(_) => "agent",
+        _ => return Ok(()),
+    };
+    if !systemd::is_supervised() {
+        return Ok(());
     }
-    // The flushes time out, because a script or supervisor waits for this process to exit even if
-    // the reader of its output is stuck.
-    STDOUT.flush(LogQueue::EXIT_TIMEOUT);
-    STDERR.flush(LogQueue::EXIT_TIMEOUT);
-    code
+    systemd::check_variables(&Cli::command(), name)
 }
 
 fn run_command(command: Command) -> anyhow::Result<ExitCode> {
-    let service = match command {
-        Command::Serve(_) => Some("serve"),
-        Command::Agent(_) => Some("agent"),
-        _ => None,
-    };
-    if let Some(service) = service
-        && systemd::is_supervised()
-        && let Err(error) = systemd::check_variables(&Cli::command(), service)
-    {
-        return Ok(usage(&error).into());
+    if let Err(reason) = check_service_variables(&command) {
+        return Ok(usage(&reason).into());
     }
-    let done = match command {
+
+    let result = match command {
         Command::Serve(args) => serve::run(*args),
         Command::Agent(args) => agent::run(args),
         Command::Health(args) => health::run(args),
@@ -270,6 +291,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Cluster(args) => cluster::run(args),
         Command::Usage(args) => tenants::show_usage(args),
         Command::Completions(args) => Ok(completions::run(&args, Cli::command())),
+        // These two pass on the exit code of their child, which need not be an `Exit`.
         Command::Lock(args) => return lock::run(args),
         Command::Run(args) => return run::run(args),
         Command::Credential(command) => Ok(credential::run(command)),
@@ -278,16 +300,38 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         #[cfg(feature = "referee")]
         Command::Referee(command) => referee::run(command),
     };
-    done.map(ExitCode::from)
+    result.map(ExitCode::from)
+}
+
+/// Flushes the output, and returns the exit code: `code`, unless the output could not be written.
+fn finish_output(mut code: ExitCode) -> ExitCode {
+    if let Some(error) = stdout::write_error() {
+        STDERR.last_line(&format!(
+            "quorate: cannot write to standard output: {error}; the output is incomplete, and \
+             the command's changes were not undone"
+        ));
+        code = Exit::OutputFailed.into();
+    }
+
+    // The flushes time out, because a script or supervisor waits for this process to exit even if
+    // the reader of its output is stuck.
+    STDOUT.flush(LogQueue::EXIT_TIMEOUT);
+    STDERR.flush(LogQueue::EXIT_TIMEOUT);
+    code
 }
 
 /// Joins an error and its causes, without causes that the error itself repeats.
 fn in_one_line(error: &anyhow::Error) -> String {
-    error.chain().fold(String::new(), |line, cause| match cause.to_string() {
-        cause if line.is_empty() => cause,
-        cause if line.contains(&cause) => line,
-        cause => format!("{line}: {cause}"),
-    })
+    let mut line = String::new();
+    for cause in error.chain() {
+        let cause = cause.to_string();
+        if line.is_empty() {
+            line = cause;
+        } else if !line.contains(&cause) {
+            line = format!("{line}: {cause}");
+        }
+    }
+    line
 }
 
 /// Prints what is wrong with the arguments.

@@ -1,4 +1,13 @@
 //! The control API of `quorate dev`, which kills, pauses and restarts its nodes.
+//!
+//! Only `quorate dev` knows the processes of its nodes, so commands such as `quorate kill`, and the
+//! live page in the browser, ask it over HTTP:
+//!
+//! - `GET /nodes` lists the nodes.
+//! - `POST /nodes/{node}/{action}` applies a [`NodeAction`] to a node's process.
+//!
+//! A command without `--endpoints` also uses the list to find the local cluster. That *discovery*
+//! is at the end of this file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +28,7 @@ use tokio::net::TcpListener;
 use super::supervise::{ProcessState, Supervised};
 
 /// The control port is the first node's port minus this offset.
-pub const PORT_BELOW: u16 = 1;
+pub const CONTROL_PORT_OFFSET: u16 = 1;
 /// The default port of the first node.
 pub(crate) const HTTP_PORT: u16 = 7401;
 /// The variable with the first node's port, for `quorate dev` and the commands on its cluster.
@@ -27,56 +36,10 @@ pub(crate) const PORT_VARIABLE: &str = "QUORATE_DEV_PORT";
 /// The timeout of each request that looks for `quorate dev`. A closed port fails immediately.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Returns the first node's port, unparsed. Commands connect to this port by default.
-pub(crate) fn first_port() -> String {
-    std::env::var(PORT_VARIABLE)
-        .ok()
-        .filter(|port| !port.is_empty())
-        .unwrap_or_else(|| HTTP_PORT.to_string())
-}
-
-pub(crate) fn first_url() -> String {
-    format!("http://127.0.0.1:{}", first_port())
-}
-
-/// Returns the servers of `quorate dev`, running ones first, or `None` if it is not running.
-///
-/// The ports after the default one are never guessed: on a production machine, they may belong to
-/// another cluster or another program.
-pub(crate) fn dev_urls() -> Option<Vec<String>> {
-    static URLS: LazyLock<Option<Vec<String>>> = LazyLock::new(|| {
-        // The caller may be inside a runtime already, so this one needs its own thread.
-        let discovery = std::thread::Builder::new().spawn(|| {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-            runtime.block_on(discover())
-        });
-        discovery.ok()?.join().ok()?
-    });
-    URLS.clone()
-}
-
-async fn discover() -> Option<Vec<String>> {
-    let port = first_port().parse::<u16>().ok()?.checked_sub(PORT_BELOW)?;
-    let control = ServerClient::new(&format!("http://127.0.0.1:{port}")).ok()?;
-    let (_, body) = control.get("/nodes", DISCOVERY_TIMEOUT).await.ok()?;
-    let mut nodes = serde_json::from_slice::<Vec<NodeBody>>(&body).ok()?;
-
-    // Any local user can open the control port. That must not divert requests from a server that
-    // requires access tokens.
-    let status =
-        ServerClient::new(&first_url()).ok()?.status("/v1/credential", DISCOVERY_TIMEOUT).await;
-    if nodes.is_empty() || status == Ok(StatusCode::UNAUTHORIZED.as_u16()) {
-        return None;
-    }
-
-    nodes.sort_by_key(|node| node.condition != ProcessState::Running);
-    Some(nodes.into_iter().map(|node| node.url).collect())
-}
-
 /// The nodes of a local cluster, by their ids.
 pub type LocalNodes = BTreeMap<u16, ControlledNode>;
 
+/// A node's HTTP address and its process.
 pub struct ControlledNode {
     pub url: String,
     pub process: Supervised,
@@ -131,8 +94,8 @@ pub struct NodeBody {
 /// Serves the control API. Returns only on failure.
 pub async fn serve(listener: std::net::TcpListener, nodes: Arc<LocalNodes>) -> io::Result<()> {
     let router = Router::new()
-        .route("/nodes", get(list))
-        .route("/nodes/{node}/{action}", post(act))
+        .route("/nodes", get(list_nodes))
+        .route("/nodes/{node}/{action}", post(apply_action))
         .layer(from_fn_with_state(nodes.clone(), reject_foreign_origins))
         .with_state(nodes);
     listener.set_nonblocking(true)?;
@@ -140,23 +103,27 @@ pub async fn serve(listener: std::net::TcpListener, nodes: Arc<LocalNodes>) -> i
 }
 
 /// Lists the nodes, except those that have exited because they were removed from the cluster.
-async fn list(State(nodes): State<Arc<LocalNodes>>) -> Response {
+async fn list_nodes(State(nodes): State<Arc<LocalNodes>>) -> Response {
     let members = nodes.iter().filter(|(_, node)| !node.process.is_finished());
-    json(&members.map(|(id, node)| describe(*id, node)).collect::<Vec<_>>())
+    let bodies = members.map(|(id, node)| describe(*id, node)).collect::<Vec<_>>();
+    json(&bodies)
 }
 
-async fn act(
+/// Applies an action to a node's process, and responds with the node's state.
+async fn apply_action(
     State(nodes): State<Arc<LocalNodes>>,
     Path((id, action)): Path<(u16, NodeAction)>,
 ) -> Response {
     let Some(node) = nodes.get(&id) else {
         return (StatusCode::NOT_FOUND, format!("this cluster has no server {id}")).into_response();
     };
+
     let needs_process = matches!(action, NodeAction::Pause | NodeAction::Resume);
-    if needs_process && node.process.condition() == ProcessState::Down {
+    if needs_process && node.process.state() == ProcessState::Down {
         let advice = format!("server {id} is down; start it with: quorate restart {id}");
         return (StatusCode::CONFLICT, advice).into_response();
     }
+
     match action {
         NodeAction::Kill => node.process.kill(),
         NodeAction::Pause => node.process.pause(),
@@ -177,7 +144,7 @@ fn describe(id: u16, node: &ControlledNode) -> NodeBody {
     NodeBody {
         node: id,
         url: node.url.clone(),
-        condition: node.process.condition(),
+        condition: node.process.state(),
         process: node.process.pid(),
     }
 }
@@ -189,19 +156,75 @@ async fn reject_foreign_origins(
     request: Request,
     next: Next,
 ) -> Response {
+    // A browser adds an origin to the requests that a page sends to another port. Commands do not.
     let Some(origin) = request.headers().get(ORIGIN).cloned() else {
         return next.run(request).await;
     };
-    let is_own = |node: &ControlledNode| {
+
+    let serves_origin = |node: &ControlledNode| {
         let by_name = node.url.replace("127.0.0.1", "localhost");
         origin == node.url.as_str() || origin == by_name.as_str()
     };
-    if !nodes.values().any(is_own) {
+    if !nodes.values().any(serves_origin) {
         return (StatusCode::FORBIDDEN, "web pages of other servers may not control this cluster")
             .into_response();
     }
+
+    // The page comes from another port, so the browser needs permission to show it the response.
     let mut response = next.run(request).await;
     response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     response.headers_mut().insert(VARY, HeaderValue::from_static("Origin"));
     response
+}
+
+/// Returns the first node's port, unparsed. Commands connect to this port by default.
+pub(crate) fn first_port() -> String {
+    match std::env::var(PORT_VARIABLE) {
+        Ok(port) if !port.is_empty() => port,
+        _ => HTTP_PORT.to_string(),
+    }
+}
+
+pub(crate) fn first_url() -> String {
+    format!("http://127.0.0.1:{}", first_port())
+}
+
+/// Returns the servers of `quorate dev`, running ones first, or `None` if it is not running. The
+/// first call blocks for the discovery, and later calls reuse its result.
+///
+/// The ports after the default one are never guessed: on a production machine, they may belong to
+/// another cluster or another program.
+pub(crate) fn dev_urls() -> Option<Vec<String>> {
+    static URLS: LazyLock<Option<Vec<String>>> = LazyLock::new(discover_blocking);
+    URLS.clone()
+}
+
+/// Runs the discovery on a thread of its own, because the caller may be inside a runtime already.
+fn discover_blocking() -> Option<Vec<String>> {
+    let spawned = std::thread::Builder::new().spawn(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        runtime.block_on(discover())
+    });
+    let thread = spawned.ok()?;
+    thread.join().unwrap_or(None)
+}
+
+/// Asks the control API for the nodes' URLs. Any failure means that there is no local cluster.
+async fn discover() -> Option<Vec<String>> {
+    let port = first_port().parse::<u16>().ok()?.checked_sub(CONTROL_PORT_OFFSET)?;
+    let control = ServerClient::new(&format!("http://127.0.0.1:{port}")).ok()?;
+    let (_, body) = control.get("/nodes", DISCOVERY_TIMEOUT).await.ok()?;
+    let mut nodes = serde_json::from_slice::<Vec<NodeBody>>(&body).ok()?;
+
+    // Any local user can open the control port. That must not divert requests from a server that
+    // requires access tokens.
+    let default_server = ServerClient::new(&first_url()).ok()?;
+    let status = default_server.status("/v1/credential", DISCOVERY_TIMEOUT).await;
+    let requires_access_token = status == Ok(StatusCode::UNAUTHORIZED.as_u16());
+    if nodes.is_empty() || requires_access_token {
+        return None;
+    }
+
+    nodes.sort_by_key(|node| node.condition != ProcessState::Running);
+    Some(nodes.into_iter().map(|node| node.url).collect())
 }

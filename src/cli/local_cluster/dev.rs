@@ -1,7 +1,18 @@
-//! `quorate dev`: runs a local cluster for experiments. Each node is a separate process.
+//! `quorate dev`: runs a local cluster for experiments.
+//!
+//! Each node is a child process that runs `quorate serve`, so that it can really be killed or
+//! paused. This process supervises the nodes, and serves the [control API](super::control) through
+//! which commands such as `quorate kill` reach them. With the default `--http-port`:
+//!
+//! | process | HTTP port | peer port | data directory |
+//! |---|---|---|---|
+//! | this one | 7400 (control API) | | |
+//! | node 1 | 7401 | 7501 | `DATA/1` |
+//! | node 2 | 7402 | 7502 | `DATA/2` |
+//!
+//! The data outlives the command, so a later run continues with the same cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -14,21 +25,23 @@ use clap::Args;
 use quorate_api::{Mode, NodeId};
 use quorate_client::{Call, CallOptions, ServerClient};
 use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::control::{self, ControlledNode, HTTP_PORT, LocalNodes, PORT_BELOW, PORT_VARIABLE};
+use super::control::{
+    self, CONTROL_PORT_OFFSET, ControlledNode, HTTP_PORT, LocalNodes, PORT_VARIABLE,
+};
 use super::supervise::{Program, Supervised};
 use crate::cli::servers::serve::stop_signal;
 use crate::cli::{Exit, logging};
 
-/// How long to wait for a node to become ready before reporting that it is not.
-const START_MAX: Duration = Duration::from_secs(15);
-/// How long to wait for the nodes to exit. A leader may need 5 s to hand over, and then 2 s for its
+/// Time that a node gets to become ready, before it is reported as not ready.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time that the nodes get to exit. A leader may need 5 s to hand over, and then 2 s for its
 /// requests.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The offset from a node's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 const NODES_MAX: u16 = 15;
@@ -60,23 +73,71 @@ pub(crate) struct DevArgs {
 
 /// Runs the cluster until SIGINT or SIGTERM.
 pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
+    let ids = choose_nodes(&args)?;
+
+    // Try the nodes' ports first, so that a port in use causes one clear error. These listeners are
+    // closed again immediately.
+    for &id in &ids {
+        bind(args.client_port(id), "")?;
+        bind(args.peer_port(id), "")?;
+    }
+
+    // Bind early, so that a command that connects while the nodes are starting waits for them.
+    let purpose = " (the one below --http-port, for commands such as `quorate kill`)";
+    let control_listener = bind(args.control_port(), purpose)?;
+
+    let program = std::env::current_exe().context("cannot find the quorate executable")?;
+    let (failure_sender, startup_failures) = unbounded_channel();
+    let runtime = crate::cli::runtime()?;
+    let mut nodes = LocalNodes::new();
+    for &id in &ids {
+        let process = Supervised::start(LocalNode {
+            id,
+            data: node_directory(&args.data, id),
+            program: program.clone(),
+            flags: args.flags_of_node(id, &ids),
+            startup_failures: failure_sender.clone(),
+        });
+        nodes.insert(id, ControlledNode { url: args.url(id), process });
+    }
+    let nodes = Arc::new(nodes);
+
+    let exit = runtime.block_on(serve(&args, &nodes, control_listener, startup_failures));
+
+    // Dropping the runtime closes the connections to the control API.
+    drop(runtime);
+    Supervised::stop_all(nodes.values().map(|node| &node.process), STOP_TIMEOUT);
+    Ok(exit)
+}
+
+/// Returns the ids of the nodes to start: 1 to `--nodes` and those of earlier runs, except the
+/// nodes that were removed from the cluster. Explains any difference from `--nodes` to the user.
+fn choose_nodes(args: &DevArgs) -> anyhow::Result<Vec<u16>> {
     let known = known_nodes(&args.data);
-    let removed = known.values().flat_map(|node| &node.removed).copied().collect::<BTreeSet<_>>();
-    let all = (1..=args.nodes).chain(known.keys().copied()).collect::<BTreeSet<_>>();
-    let (removed, ids): (Vec<u16>, Vec<u16>) =
-        all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
-    for id in &removed {
-        println!(
-            "server {id} was removed from this cluster permanently: the others continue without it"
-        );
+    let candidates = (1..=args.nodes).chain(known.keys().copied()).collect::<BTreeSet<_>>();
+
+    let mut ids = Vec::new();
+    for &id in &candidates {
+        let was_removed = known.values().any(|node| node.removed.contains(&NodeId::from(id)));
+        if was_removed {
+            println!(
+                "server {id} was removed from this cluster permanently: the others continue \
+                 without it"
+            );
+        } else {
+            ids.push(id);
+        }
     }
-    if ids.len() < usize::from(args.nodes)
-        && let Some(next) =
-            ids.iter().chain(&removed).max().map(|last| last + 1).filter(|next| *next <= NODES_MAX)
+
+    // The id of a removed node cannot be used again, so its replacement needs a higher one.
+    let wanted = usize::from(args.nodes);
+    if ids.len() < wanted
+        && let Some(&highest) = candidates.last()
+        && highest < NODES_MAX
     {
-        println!("to add a new server: quorate dev --nodes {next}");
+        println!("to add a new server: quorate dev --nodes {}", highest + 1);
     }
-    if ids.len() > usize::from(args.nodes) {
+    if ids.len() > wanted {
         println!(
             "the cluster in {} keeps its {} servers: for a smaller one, choose another --data \
              directory",
@@ -89,65 +150,103 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         "no server of this cluster is left: choose a --data directory other than {}",
         args.data.display()
     );
-    let control = args.control();
-    for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]) {
-        bind(port, "")?;
+    Ok(ids)
+}
+
+/// Waits for the nodes to become ready, and then serves the control API until SIGINT or SIGTERM.
+async fn serve(
+    args: &DevArgs,
+    nodes: &Arc<LocalNodes>,
+    control_listener: TcpListener,
+    mut startup_failures: UnboundedReceiver<String>,
+) -> Exit {
+    // Both waits share one future, because a signal that arrives between two futures would be lost.
+    let mut stop = pin!(stop_signal());
+
+    let unready = tokio::select! {
+        () = &mut stop => return Exit::Yes,
+        Some(failure) = startup_failures.recv() => {
+            eprintln!("quorate: the cluster did not start, because {failure}");
+            return Exit::NotDone;
+        }
+        unready = wait_for_nodes(nodes) => unready,
+    };
+
+    // Closing the channel makes `LocalNode::on_exit` restart any node that exits from now on.
+    drop(startup_failures);
+    print_nodes(nodes, &unready);
+    print_suggestions(args, nodes);
+
+    tokio::select! {
+        () = stop => Exit::Yes,
+        Err(error) = control::serve(control_listener, nodes.clone()) => {
+            let port = args.control_port();
+            eprintln!("quorate: servers cannot be controlled at port {port}: {error}");
+            Exit::NotDone
+        }
     }
-    // Bind early, so that a command that connects while the nodes are starting waits for them.
-    let listener =
-        bind(control, " (the one below --http-port, for commands such as `quorate kill`)")?;
-    let (failed, mut failures) = unbounded_channel();
-    let node = |id: &u16| LocalNode::new(&args, *id, &ids, failed.clone());
-    let nodes = ids
-        .iter()
-        .map(node)
-        .collect::<io::Result<Vec<_>>>()
-        .context("cannot find the quorate executable")?;
-    let (exit, nodes) = crate::cli::runtime()?.block_on(async {
-        let mut running = LocalNodes::new();
-        let serving = async {
-            let mut waiting = Vec::new();
-            running.extend(nodes.iter().map(|node| (node.id, node.start())));
-            for node in nodes {
-                if !node.wait_until_ready().await {
-                    waiting.push(node.id);
-                }
-            }
-            waiting
+}
+
+/// Waits for each node in turn. Returns the ids of the nodes that did not become ready in time.
+async fn wait_for_nodes(nodes: &LocalNodes) -> Vec<u16> {
+    let mut unready = Vec::new();
+    for (&id, node) in nodes {
+        if !wait_until_ready(&node.url).await {
+            unready.push(id);
+        }
+    }
+    unready
+}
+
+/// Waits until a node serves both registries. Returns false if that takes too long.
+async fn wait_until_ready(url: &str) -> bool {
+    let Ok(client) = ServerClient::new(url) else { return false };
+    let deadline = Instant::now() + START_TIMEOUT;
+    while Instant::now() < deadline {
+        let options = CallOptions::with_timeout(RESPONSE_TIMEOUT);
+        if client.call(Call::ready(None), &options).await.is_ok() {
+            return true;
+        }
+        sleep(POLL_PERIOD).await;
+    }
+    false
+}
+
+fn print_nodes(nodes: &LocalNodes, unready: &[u16]) {
+    if let Some(node) = nodes.values().next() {
+        println!("see it live, and cut it: {}\n", node.url);
+    }
+    for (id, node) in nodes {
+        let state = if unready.contains(id) { "is not ready yet:" } else { "serves" };
+        match node.process.pid() {
+            Some(pid) => println!("server {id} {state} {}, process {pid}", node.url),
+            None => println!("server {id} {state} {}", node.url),
+        }
+    }
+}
+
+/// Prints commands that the user can try on this cluster.
+fn print_suggestions(args: &DevArgs, nodes: &LocalNodes) {
+    let Some(&first) = nodes.keys().next() else { return };
+    let Some(&last) = nodes.keys().next_back() else { return };
+
+    println!("\nThe default mode is {}; choose it with --mode cp or --mode ap.", args.mode);
+    println!("\nTry:");
+    println!("  quorate register hello --owner me --endpoints {}", args.url(first));
+    println!("  quorate whereis hello --endpoints {}", args.url(last));
+
+    if nodes.len() > 1 {
+        let port_flag = if args.http_port == HTTP_PORT {
+            String::new()
+        } else {
+            format!(" --http-port {}", args.http_port)
         };
-        // Both waits share one future, because a signal that arrives between two futures would be
-        // lost.
-        let mut stop = pin!(stop_signal());
-        let waiting = tokio::select! {
-            () = &mut stop => return (Exit::Yes, Arc::new(running)),
-            Some(failure) = failures.recv() => {
-                eprintln!("quorate: the cluster did not start, because {failure}");
-                return (Exit::NotDone, Arc::new(running));
-            }
-            waiting = serving => waiting,
-        };
-        // From now on, a node that exits is restarted.
-        drop(failures);
-        let running = Arc::new(running);
-        if let Some(node) = running.values().next() {
-            println!("see it live, and cut it: {}\n", node.url);
-        }
-        for (id, node) in running.iter() {
-            let pid = node.process.pid().map_or_else(String::new, |pid| format!(", process {pid}"));
-            let serves = if waiting.contains(id) { "is not ready yet:" } else { "serves" };
-            println!("server {id} {serves} {}{pid}", node.url);
-        }
-        args.suggest(&ids);
-        tokio::select! {
-            () = stop => (Exit::Yes, running.clone()),
-            Err(error) = control::serve(listener, running.clone()) => {
-                eprintln!("quorate: servers cannot be controlled at port {control}: {error}");
-                (Exit::NotDone, running)
-            }
-        }
-    });
-    Supervised::stop(nodes.values().map(|node| &node.process), STOP_MAX);
-    Ok(exit)
+        println!("\nCut server {first} off from the others, and heal the partition:");
+        println!("  quorate cut {first}{port_flag}\n  quorate heal{port_flag}");
+        println!("\nKill a server, and start it again:");
+        println!("  quorate kill {last}{port_flag}\n  quorate restart {last}{port_flag}");
+    }
+    println!("\nCtrl-C stops the cluster; its data stays in {}.", args.data.display());
 }
 
 impl DevArgs {
@@ -156,115 +255,62 @@ impl DevArgs {
         1 + known_nodes(&self.data).len().max(self.nodes.into())
     }
 
-    /// Returns the port at which a node serves clients.
-    fn port(&self, id: u16) -> u16 {
+    fn client_port(&self, id: u16) -> u16 {
         self.http_port + id - 1
     }
 
-    /// Returns the port of the control API.
-    fn control(&self) -> u16 {
-        self.http_port - PORT_BELOW
+    fn peer_port(&self, id: u16) -> u16 {
+        self.client_port(id) + PEER_PORT_OFFSET
+    }
+
+    fn control_port(&self) -> u16 {
+        self.http_port - CONTROL_PORT_OFFSET
     }
 
     fn url(&self, id: u16) -> String {
-        format!("http://127.0.0.1:{}", self.port(id))
+        format!("http://127.0.0.1:{}", self.client_port(id))
     }
 
-    fn suggest(&self, ids: &[u16]) {
-        let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return };
-        let first_url = self.url(*first);
-        let last_url = self.url(*last);
-        println!("\nThe default mode is {}; choose it with --mode cp or --mode ap.", self.mode);
-        println!("\nTry:");
-        println!("  quorate register hello --owner me --endpoints {first_url}");
-        println!("  quorate whereis hello --endpoints {last_url}");
-        if ids.len() > 1 {
-            let port = if self.http_port == HTTP_PORT {
-                String::new()
-            } else {
-                format!(" --http-port {}", self.http_port)
-            };
-            println!("\nCut server {first} off from the others, and heal the partition:");
-            println!("  quorate cut {first}{port}\n  quorate heal{port}");
-            println!("\nKill a server, and start it again:");
-            println!("  quorate kill {last}{port}\n  quorate restart {last}{port}");
-        }
-        println!("\nCtrl-C stops the cluster; its data stays in {}.", self.data.display());
-    }
-}
+    /// Returns the flags of `quorate serve` for one node of a cluster that consists of `all_ids`.
+    fn flags_of_node(&self, id: u16, all_ids: &[u16]) -> Vec<(&'static str, String)> {
+        let seeds = all_ids.iter().map(|&seed| loopback(self.peer_port(seed))).collect::<Vec<_>>();
 
-/// One node of the cluster, and how it is started.
-#[derive(Clone)]
-struct LocalNode {
-    id: u16,
-    url: String,
-    data: PathBuf,
-    /// The path of this program.
-    program: PathBuf,
-    flags: Vec<String>,
-    /// Receives a message if the node exits during cluster startup. The channel is closed
-    /// afterwards.
-    failed: UnboundedSender<String>,
-}
-
-impl LocalNode {
-    fn new(
-        args: &DevArgs,
-        id: u16,
-        ids: &[u16],
-        failed: UnboundedSender<String>,
-    ) -> io::Result<Self> {
-        let peer = |id: u16| format!("127.0.0.1:{}", args.port(id) + PEER_PORT_OFFSET);
-        let data = args.data.join(id.to_string());
-        let flags = [
-            // The cluster derives the node id from the name.
-            ("--name", format!("node-{id}")),
-            ("--http", format!("127.0.0.1:{}", args.port(id))),
-            ("--peer", peer(id)),
-            ("--data", data.display().to_string()),
-            ("--mode", args.mode.to_string()),
-            ("--conflicts", args.conflicts.as_str().to_owned()),
-            ("--seeds", ids.iter().copied().map(peer).collect::<Vec<_>>().join(",")),
-            ("--bootstrap-expect", ids.len().to_string()),
-        ];
         // The live page may be served by any node, and a node that has just started may not know
         // the other nodes' addresses yet.
-        let origins = ids.iter().flat_map(|id| {
-            ["127.0.0.1", "localhost"].map(|host| format!("http://{host}:{}", args.port(*id)))
-        });
-        let page = [
-            ("--allow-origin", origins.collect::<Vec<_>>().join(",")),
-            ("--control", format!("127.0.0.1:{}", args.control())),
-        ];
-        let flags = flags
-            .into_iter()
-            .chain(page)
-            .flat_map(|(flag, value)| [flag.to_owned(), value])
-            .collect();
-        Ok(Self { id, url: args.url(id), data, program: std::env::current_exe()?, flags, failed })
-    }
-
-    /// Starts the node's process.
-    fn start(&self) -> ControlledNode {
-        ControlledNode { url: self.url.clone(), process: Supervised::start(self.clone()) }
-    }
-
-    /// Waits until the node serves both registries. Returns false if that takes too long.
-    async fn wait_until_ready(&self) -> bool {
-        let Ok(caller) = ServerClient::new(&self.url) else { return false };
-        let deadline = Instant::now() + START_MAX;
-        while Instant::now() < deadline {
-            if caller
-                .call(Call::ready(None), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
-                .await
-                .is_ok()
-            {
-                return true;
+        let mut origins = Vec::new();
+        for &other in all_ids {
+            for host in ["127.0.0.1", "localhost"] {
+                origins.push(format!("http://{host}:{}", self.client_port(other)));
             }
-            sleep(POLL_PERIOD).await;
         }
-        false
+
+        vec![
+            // The cluster derives the node id from the name.
+            ("--name", format!("node-{id}")),
+            ("--http", loopback(self.client_port(id))),
+            ("--peer", loopback(self.peer_port(id))),
+            ("--data", node_directory(&self.data, id).display().to_string()),
+            ("--mode", self.mode.to_string()),
+            ("--conflicts", self.conflicts.as_str().to_owned()),
+            ("--seeds", seeds.join(",")),
+            ("--bootstrap-expect", all_ids.len().to_string()),
+            ("--allow-origin", origins.join(",")),
+            ("--control", loopback(self.control_port())),
+        ]
     }
+}
+
+/// One node of the cluster, as a program for its supervisor to run.
+struct LocalNode {
+    id: u16,
+    /// The node's own data directory.
+    data: PathBuf,
+    /// The path of the `quorate` executable.
+    program: PathBuf,
+    /// The flags of `quorate serve`, each with its value.
+    flags: Vec<(&'static str, String)>,
+    /// The channel for reporting an exit while the cluster starts. It is closed afterwards.
+    startup_failures: UnboundedSender<String>,
 }
 
 impl Program for LocalNode {
@@ -272,17 +318,19 @@ impl Program for LocalNode {
         let mut command = Command::new(&self.program);
         // The seeds include every node, so there is no need to wait for an existing cluster to make
         // contact before bootstrapping.
-        command
-            .args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"])
-            .args(&self.flags);
-        // The user's `QUORATE_*` variables are meant for other commands.
-        for (name, _) in
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_"))
-        {
-            command.env_remove(name);
+        command.args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"]);
+        for (flag, value) in &self.flags {
+            command.arg(flag).arg(value);
         }
-        if std::env::var_os(logging::VARIABLE).is_none() {
-            command.env(logging::VARIABLE, logging::QUIET);
+
+        // The user's `QUORATE_*` variables are meant for other commands.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("QUORATE_") {
+                command.env_remove(name);
+            }
+        }
+        if std::env::var_os(logging::FILTER_VARIABLE).is_none() {
+            command.env(logging::FILTER_VARIABLE, logging::LOCAL_NODE_FILTER);
         }
         command
     }
@@ -291,28 +339,47 @@ impl Program for LocalNode {
         eprintln!("server {}: {}", self.id, line.strip_prefix("quorate: ").unwrap_or(line));
     }
 
-    fn on_exit(&self, how: &str) -> bool {
+    fn on_exit(&self, reason: &str) -> bool {
         if is_removed(&self.data, self.id) {
             println!("the others continue without server {}", self.id);
             return false;
         }
-        let failure = format!("server {} has exited ({how})", self.id);
-        if self.failed.send(failure.clone()).is_ok() {
+
+        // If the channel is still open, the cluster is starting, and the whole command fails.
+        let failure = format!("server {} has exited ({reason})", self.id);
+        if self.startup_failures.send(failure.clone()).is_ok() {
             return false;
         }
+
         println!("{failure} and is being restarted");
         true
     }
 }
 
-/// Reads the identities of the cluster's nodes from their data directories.
-fn known_nodes(data: &Path) -> BTreeMap<u16, StoredIdentity> {
-    let read = |id: u16| identity::read(&data.join(id.to_string())).ok().map(|node| (id, node));
-    (1..=NODES_MAX).filter_map(read).filter(|(_, node)| !node.cluster.is_empty()).collect()
+/// Reads the identities of the nodes that joined the cluster in earlier runs.
+fn known_nodes(cluster_directory: &Path) -> BTreeMap<u16, StoredIdentity> {
+    let mut known = BTreeMap::new();
+    for id in 1..=NODES_MAX {
+        if let Ok(node) = identity::read(&node_directory(cluster_directory, id))
+            && !node.cluster.is_empty()
+        {
+            known.insert(id, node);
+        }
+    }
+    known
 }
 
-fn is_removed(data: &Path, id: u16) -> bool {
-    identity::read(data).is_ok_and(|node| node.removed.contains(&NodeId::from(id)))
+/// Returns whether a node has recorded its own removal from the cluster.
+fn is_removed(directory: &Path, id: u16) -> bool {
+    identity::read(directory).is_ok_and(|node| node.removed.contains(&NodeId::from(id)))
+}
+
+fn node_directory(cluster_directory: &Path, id: u16) -> PathBuf {
+    cluster_directory.join(id.to_string())
+}
+
+fn loopback(port: u16) -> String {
+    format!("127.0.0.1:{port}")
 }
 
 /// Listens on a port of the loopback interface. `purpose` follows the port in an error.

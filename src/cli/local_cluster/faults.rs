@@ -1,5 +1,12 @@
 //! `quorate cut`, `heal`, `kill`, `pause`, `resume` and `restart`: faults for the cluster of
 //! `quorate dev`.
+//!
+//! Each command first gets the list of nodes from the [control API](super::control). The faults
+//! then take one of two routes:
+//!
+//! - A fault of a process goes to the control API, because `quorate dev` owns the processes.
+//! - A network partition is simulated by the nodes themselves. `cut` sends each node the peers
+//!   whose traffic it must drop, and `heal` sends each node an empty list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -7,19 +14,23 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use axum::http::StatusCode;
 use clap::{Args, Subcommand};
 use quorate_api::{Faults, LinkFault, NodeId, PeerFaults};
 use quorate_client::{Call, CallOptions, ServerClient};
 use quorate_server::number;
 
-use super::control::{HTTP_PORT, NodeAction, NodeBody, PORT_BELOW, PORT_VARIABLE};
+use super::control::{CONTROL_PORT_OFFSET, HTTP_PORT, NodeAction, NodeBody, PORT_VARIABLE};
 use super::supervise::ProcessState;
 use crate::cli::Exit;
 
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// `quorate dev` opens its control port immediately, but responds only after its nodes have
 /// started.
-const FIRST_RESPONSE_TIME_MAX: Duration = Duration::from_secs(20);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The ids of some nodes, such as one side of a partition.
+type NodeIds = BTreeSet<u16>;
 
 #[derive(Subcommand)]
 pub enum LocalCommand {
@@ -78,7 +89,7 @@ pub struct NodeArgs {
 /// A selection of nodes on the command line.
 #[derive(Clone, Debug)]
 enum NodeList {
-    Ids(BTreeSet<u16>),
+    Ids(NodeIds),
     Leader,
     All,
 }
@@ -90,57 +101,24 @@ impl FromStr for NodeList {
         match text {
             "leader" => Ok(Self::Leader),
             "all" => Ok(Self::All),
-            _ => {
-                let ids = text.split(',').map(str::parse).collect::<Result<_, _>>();
-                ids.map(Self::Ids)
-                    .map_err(|_| "give node ids such as 1 or 1,2, or `leader`, or `all`")
-            }
-        }
-    }
-}
-
-impl NodeList {
-    /// Returns the ids of the selected nodes. Fails if one does not exist.
-    async fn ids(&self, nodes: &[NodeBody]) -> anyhow::Result<BTreeSet<u16>> {
-        let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
-        match self {
-            Self::Ids(ids) => match ids.difference(&all).next() {
-                Some(node) => bail!("there is no server {node}: this cluster has {}", listed(&all)),
-                None => Ok(ids.clone()),
+            _ => match text.split(',').map(str::parse).collect() {
+                Ok(ids) => Ok(Self::Ids(ids)),
+                Err(_) => Err("give node ids such as 1 or 1,2, or `leader`, or `all`"),
             },
-            Self::Leader => Ok([leader(nodes).await?].into()),
-            Self::All => Ok(all),
         }
     }
 }
 
-/// Returns the Raft leader with the highest term, because a partitioned former leader may not know
-/// about its successor.
-async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
-    let mut leaders = BTreeMap::new();
-    for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let status = ServerClient::new(&node.url)?
-            .call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
-            .await;
-        if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
-            leaders.insert(status.term, node.node);
-        }
-    }
-    leaders
-        .into_values()
-        .next_back()
-        .context("no running server is the leader: pass a node id, which `quorate cluster` lists")
-}
-
+/// Runs a command, and prints what it has done.
 pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
     let message = crate::cli::runtime()?.block_on(async {
         match command {
             LocalCommand::Cut(args) => cut(args).await,
             LocalCommand::Heal(args) => heal(&args.cluster).await,
-            LocalCommand::Kill(args) => act(&args, NodeAction::Kill).await,
-            LocalCommand::Pause(args) => act(&args, NodeAction::Pause).await,
-            LocalCommand::Resume(args) => act(&args, NodeAction::Resume).await,
-            LocalCommand::Restart(args) => act(&args, NodeAction::Restart).await,
+            LocalCommand::Kill(args) => apply_action(&args, NodeAction::Kill).await,
+            LocalCommand::Pause(args) => apply_action(&args, NodeAction::Pause).await,
+            LocalCommand::Resume(args) => apply_action(&args, NodeAction::Resume).await,
+            LocalCommand::Restart(args) => apply_action(&args, NodeAction::Restart).await,
         }
     })?;
     println!("{message}");
@@ -152,137 +130,181 @@ async fn cut(args: CutArgs) -> anyhow::Result<String> {
     let nodes = args.cluster.nodes().await?;
     let mut sides = Vec::new();
     for side in &args.sides {
-        sides.push(side.ids(&nodes).await?);
+        sides.push(side.resolve(&nodes).await?);
     }
     let sides = complete_sides(sides, &nodes)?;
-    set_links(&nodes, |node| {
-        let Some(own) = sides.iter().find(|side| side.contains(&node)) else {
-            return BTreeSet::new();
-        };
-        sides.iter().filter(|side| *side != own).flatten().copied().collect()
-    })
-    .await?;
-    let sides = sides.iter().map(listed).collect::<Vec<_>>().join(" from ");
-    Ok(format!("cut {sides}; heal it with: quorate heal"))
-}
 
-async fn heal(cluster: &LocalCluster) -> anyhow::Result<String> {
-    set_links(&cluster.nodes().await?, |_| BTreeSet::new()).await?;
-    Ok("all servers reach each other again".to_owned())
-}
-
-/// Applies an action to the processes of the selected nodes.
-async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
-    let nodes = args.cluster.nodes().await?;
-    let mut ids = BTreeSet::new();
-    for list in &args.nodes {
-        ids.extend(list.ids(&nodes).await?);
-    }
-    // A node that is down must not keep `resume all` from resuming the others.
-    let mut lines = Vec::new();
-    let mut has_failed = false;
-    for id in ids {
-        let response = args
-            .cluster
-            .control()?
-            .post(&format!("/nodes/{id}/{}", action.as_str()), &(), RESPONSE_TIME_MAX)
-            .await;
-        let (status, body) = response.with_context(|| args.cluster.unreachable())?;
-        if status == 200 {
-            lines.push(action.describe_result(id));
-        } else {
-            lines.push(String::from_utf8_lossy(&body).into_owned());
-            has_failed = true;
-        }
-    }
-    let report = lines.join("\n");
-    ensure!(!has_failed, report);
-    Ok(report)
-}
-
-impl LocalCluster {
-    fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.http_port - PORT_BELOW)
-    }
-
-    fn control(&self) -> anyhow::Result<ServerClient> {
-        Ok(ServerClient::new(&self.url())?)
-    }
-
-    fn unreachable(&self) -> String {
-        format!(
-            "no local cluster responds at {}: start one with quorate dev, or give the --http-port \
-             that it was given",
-            self.url()
-        )
-    }
-
-    async fn nodes(&self) -> anyhow::Result<Vec<NodeBody>> {
-        let control = self.control()?;
-        let mut asking = pin!(control.get("/nodes", FIRST_RESPONSE_TIME_MAX));
-        let response = match tokio::time::timeout(RESPONSE_TIME_MAX, &mut asking).await {
-            Ok(response) => response,
-            Err(_) => {
-                eprintln!("quorate: waiting for the local cluster at {} to start", self.url());
-                asking.await
-            }
-        };
-        let (_, body) = response.with_context(|| self.unreachable())?;
-        serde_json::from_slice(&body).with_context(|| self.unreachable())
-    }
+    set_partition(&nodes, &sides).await?;
+    let described = sides.iter().map(describe_ids).collect::<Vec<_>>().join(" from ");
+    Ok(format!("cut {described}; heal it with: quorate heal"))
 }
 
 /// Validates the sides of a partition. If there is only one side, adds the rest of the cluster as
 /// the other.
-fn complete_sides(
-    mut sides: Vec<BTreeSet<u16>>,
-    nodes: &[NodeBody],
-) -> anyhow::Result<Vec<BTreeSet<u16>>> {
-    let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
-    let mut seen = BTreeSet::new();
+fn complete_sides(mut sides: Vec<NodeIds>, nodes: &[NodeBody]) -> anyhow::Result<Vec<NodeIds>> {
+    let mut named = NodeIds::new();
     for node in sides.iter().flatten() {
-        ensure!(seen.insert(*node), "server {node} cannot be on two sides");
+        ensure!(named.insert(*node), "server {node} cannot be on two sides");
     }
+
     if sides.len() == 1 {
-        let rest = all.difference(&seen).copied().collect::<BTreeSet<_>>();
+        let rest = &all_ids(nodes) - &named;
         ensure!(!rest.is_empty(), "name fewer servers: no server is left on the other side");
         sides.push(rest);
     }
     Ok(sides)
 }
 
-fn listed(nodes: &BTreeSet<u16>) -> String {
-    let ids = nodes.iter().map(u16::to_string).collect::<Vec<_>>();
-    format!("server{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+async fn heal(cluster: &LocalCluster) -> anyhow::Result<String> {
+    set_partition(&cluster.nodes().await?, &[]).await?;
+    Ok("all servers reach each other again".to_owned())
 }
 
-/// Tells every node to drop traffic to and from the nodes that it is cut off from. Both ends of a
-/// link drop traffic, so that the partition survives a restart of either end.
-async fn set_links(
-    nodes: &[NodeBody],
-    isolate_from: impl Fn(u16) -> BTreeSet<u16>,
-) -> anyhow::Result<()> {
-    if let Some(NodeBody { node, .. }) =
-        nodes.iter().find(|node| node.condition == ProcessState::Paused)
-    {
-        // A paused node cannot receive the change, and would resume with its old link faults.
-        bail!("server {node} is paused; resume it first with: quorate resume {node}");
+/// Replaces the link faults of every running node, so that the sides cannot reach each other. Both
+/// ends of a link drop traffic, so that the partition survives a restart of either end.
+async fn set_partition(nodes: &[NodeBody], sides: &[NodeIds]) -> anyhow::Result<()> {
+    // A paused node cannot receive the change, and would resume with its old link faults.
+    if let Some(paused) = nodes.iter().find(|node| node.condition == ProcessState::Paused) {
+        let id = paused.node;
+        bail!("server {id} is paused; resume it first with: quorate resume {id}");
     }
-    let dropped = LinkFault { drop: true, ..LinkFault::default() };
-    let mut reached = 0;
-    for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let peers = isolate_from(node.node).into_iter();
-        let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
-        let faults =
-            Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
-        let set = ServerClient::new(&node.url)?
-            .call(Call::set_faults(&faults), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
-            .await;
-        set.with_context(|| format!("server {} did not accept the change", node.node))?;
-        reached += 1;
-    }
-    if reached == 0 {
-        bail!("no server is running: start one with quorate restart 1");
+    ensure!(nodes.iter().any(is_running), "no server is running: start one with quorate restart 1");
+
+    let options = CallOptions::with_timeout(RESPONSE_TIMEOUT);
+    for node in nodes.iter().filter(|node| is_running(node)) {
+        let faults = link_faults(node.node, sides);
+        let result = ServerClient::new(&node.url)?.call(Call::set_faults(&faults), &options).await;
+        result.with_context(|| format!("server {} did not accept the change", node.node))?;
     }
     Ok(())
+}
+
+/// Returns the faults that cut a node off from the other sides. A node that is on no side keeps all
+/// its links.
+fn link_faults(node: u16, sides: &[NodeIds]) -> Faults {
+    let mut peers = BTreeMap::new();
+    if sides.iter().any(|side| side.contains(&node)) {
+        let dropped = LinkFault { drop: true, ..LinkFault::default() };
+        let other_sides = sides.iter().filter(|side| !side.contains(&node));
+        for &peer in other_sides.flatten() {
+            peers.insert(NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
+        }
+    }
+    Faults { peers, ..Faults::default() }
+}
+
+/// Applies an action to the processes of the selected nodes. Returns a line for each node.
+async fn apply_action(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
+    let cluster = &args.cluster;
+    let nodes = cluster.nodes().await?;
+    let mut ids = NodeIds::new();
+    for list in &args.nodes {
+        ids.extend(list.resolve(&nodes).await?);
+    }
+
+    // Continue after a rejection, because a node that is down must not keep `resume all` from
+    // resuming the others.
+    let mut lines = Vec::new();
+    let mut has_failed = false;
+    for id in ids {
+        let path = format!("/nodes/{id}/{}", action.as_str());
+        let response = cluster.control_client()?.post(&path, &(), RESPONSE_TIMEOUT).await;
+        let (status, body) = response.with_context(|| cluster.unreachable_message())?;
+        if status == StatusCode::OK.as_u16() {
+            lines.push(action.describe_result(id));
+        } else {
+            lines.push(String::from_utf8_lossy(&body).into_owned());
+            has_failed = true;
+        }
+    }
+
+    let report = lines.join("\n");
+    ensure!(!has_failed, report);
+    Ok(report)
+}
+
+impl LocalCluster {
+    /// Fetches the list of nodes, and waits for it if the cluster is still starting.
+    async fn nodes(&self) -> anyhow::Result<Vec<NodeBody>> {
+        let client = self.control_client()?;
+        let mut request = pin!(client.get("/nodes", FIRST_RESPONSE_TIMEOUT));
+        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, &mut request).await {
+            Ok(response) => response,
+            Err(_) => {
+                let url = self.control_url();
+                eprintln!("quorate: waiting for the local cluster at {url} to start");
+                request.await
+            }
+        };
+
+        let (_, body) = response.with_context(|| self.unreachable_message())?;
+        serde_json::from_slice(&body).with_context(|| self.unreachable_message())
+    }
+
+    fn control_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.http_port - CONTROL_PORT_OFFSET)
+    }
+
+    fn control_client(&self) -> anyhow::Result<ServerClient> {
+        Ok(ServerClient::new(&self.control_url())?)
+    }
+
+    fn unreachable_message(&self) -> String {
+        format!(
+            "no local cluster responds at {}: start one with quorate dev, or give the --http-port \
+             that it was given",
+            self.control_url()
+        )
+    }
+}
+
+impl NodeList {
+    /// Returns the ids of the selected nodes. Fails if one does not exist.
+    async fn resolve(&self, nodes: &[NodeBody]) -> anyhow::Result<NodeIds> {
+        let all = all_ids(nodes);
+        match self {
+            Self::Ids(ids) => {
+                if let Some(unknown) = ids.difference(&all).next() {
+                    bail!("there is no server {unknown}: this cluster has {}", describe_ids(&all));
+                }
+                Ok(ids.clone())
+            }
+            Self::Leader => Ok(NodeIds::from([find_leader(nodes).await?])),
+            Self::All => Ok(all),
+        }
+    }
+}
+
+/// Returns the Raft leader with the highest term, because a partitioned former leader may not know
+/// about its successor.
+async fn find_leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
+    let options = CallOptions::with_timeout(RESPONSE_TIMEOUT);
+    let mut leaders_by_term = BTreeMap::new();
+    for node in nodes.iter().filter(|node| is_running(node)) {
+        if let Ok(status) = ServerClient::new(&node.url)?.call(Call::cluster(), &options).await
+            && status.leader == Some(status.node)
+        {
+            leaders_by_term.insert(status.term, node.node);
+        }
+    }
+
+    let Some((_, leader)) = leaders_by_term.pop_last() else {
+        bail!("no running server is the leader: pass a node id, which `quorate cluster` lists");
+    };
+    Ok(leader)
+}
+
+fn is_running(node: &NodeBody) -> bool {
+    node.condition == ProcessState::Running
+}
+
+fn all_ids(nodes: &[NodeBody]) -> NodeIds {
+    nodes.iter().map(|node| node.node).collect()
+}
+
+/// Returns a phrase such as "server 1" or "servers 1, 2".
+fn describe_ids(ids: &NodeIds) -> String {
+    let noun = if ids.len() == 1 { "server" } else { "servers" };
+    let ids = ids.iter().map(u16::to_string).collect::<Vec<_>>();
+    format!("{noun} {}", ids.join(", "))
 }

@@ -2,7 +2,7 @@
 //!
 //! - [`dev`]: starts the cluster
 //! - [`supervise`]: the process of one server
-//! - [`control`]: the port at which `quorate dev` kills and starts its servers
+//! - [`control`]: the HTTP API through which other commands kill and restart those processes
 //! - [`faults`]: the commands that inject and heal faults
 
 pub mod control;

@@ -1,6 +1,13 @@
-//! A child process that is restarted when it exits, unless the user has killed it.
+//! Runs a child process that is restarted when it exits, and that the user can kill, pause and
+//! restart.
+//!
+//! Each child has a *supervisor thread*, which starts the child, reads its standard error, waits
+//! for its exit, and decides whether to start it again. The methods of [`Supervised`] run on other
+//! threads. They record the user's request in the shared state and signal the child, so that the
+//! supervisor thread can tell a requested exit from a crash.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -10,7 +17,8 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
 /// The delay before a restart, so that a child that cannot start does not cause a busy loop.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
 
 /// A child process, which must exit when its standard input is closed.
 pub(crate) struct Supervised {
@@ -18,23 +26,32 @@ pub(crate) struct Supervised {
     thread: JoinHandle<()>,
 }
 
+/// The data that a [`Supervised`] shares with its supervisor thread.
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Wakes the thread of a child that was killed.
+    /// Wakes a supervisor thread that is keeping a killed child down.
     changed: Condvar,
 }
 
+/// The user's requests, and the child's current process.
+///
+/// - `pid` is cleared before the process is reaped, and signals are sent under the lock. A signal
+///   therefore never reaches an unrelated process that has reused the id.
+/// - `stopping` is never cleared, and no process starts after it is set.
 #[derive(Default)]
 struct State {
+    /// True once the supervision is ending.
     stopping: bool,
-    /// The child stays down until it is restarted.
-    held: bool,
-    /// The user has requested a restart, so the child's exit is not reported.
+    /// True from a kill until the next restart. The child stays down meanwhile.
+    keep_down: bool,
+    /// True if the child was asked to exit for a restart, so that its exit is not a crash.
     restarting: bool,
+    /// True if the process was paused with SIGSTOP.
     paused: bool,
-    /// Closing this pipe asks the child to exit.
+    /// The pipe to the child's standard input. Closing the pipe asks the child to exit.
     stdin: Option<ChildStdin>,
+    /// The process id, or `None` while the child is down.
     pid: Option<Pid>,
 }
 
@@ -49,36 +66,22 @@ pub(crate) enum ProcessState {
 
 /// A program that can be supervised.
 pub(crate) trait Program: Send + 'static {
+    /// Builds the command for one start of the program.
     fn command(&self) -> Command;
+
     /// Handles a line that the child wrote to standard error.
     fn on_stderr_line(&self, line: &str);
-    /// Handles an unexpected exit. Returns whether to restart the child.
-    fn on_exit(&self, how: &str) -> bool;
+
+    /// Handles an unexpected exit or a failure to start. Returns whether to restart the child.
+    fn on_exit(&self, reason: &str) -> bool;
 }
 
 impl Supervised {
     /// Starts the program in a process of its own.
     pub fn start(program: impl Program) -> Self {
         let shared = Arc::<Shared>::default();
-        let child = shared.clone();
-        // Linux kills a child when the *thread* that started it ends, so the thread stays until the
-        // child is no longer needed.
-        let thread = thread::spawn(move || {
-            loop {
-                let how = match run(&program, &child) {
-                    Ok(Some(status)) => status.to_string(),
-                    Ok(None) => return,
-                    Err(error) => format!("cannot be started: {error}"),
-                };
-                if child.wait_for_requested_restart() {
-                    continue;
-                }
-                if child.lock().stopping || !program.on_exit(&how) {
-                    return;
-                }
-                thread::sleep(PAUSE);
-            }
-        });
+        let for_thread = shared.clone();
+        let thread = thread::spawn(move || supervise(&program, &for_thread));
         Self { shared, thread }
     }
 
@@ -92,7 +95,7 @@ impl Supervised {
         self.thread.is_finished()
     }
 
-    pub fn condition(&self) -> ProcessState {
+    pub fn state(&self) -> ProcessState {
         let state = self.shared.lock();
         match (state.pid, state.paused) {
             (None, _) => ProcessState::Down,
@@ -104,11 +107,11 @@ impl Supervised {
     /// Kills the child. It stays down until [`restart`](Self::restart).
     pub fn kill(&self) {
         let mut state = self.shared.lock();
-        state.held = true;
+        state.keep_down = true;
         state.signal(Signal::KILL);
     }
 
-    /// Pauses the child.
+    /// Pauses the child, if it is running.
     pub fn pause(&self) {
         let mut state = self.shared.lock();
         state.paused = state.signal(Signal::STOP);
@@ -124,26 +127,90 @@ impl Supervised {
     /// Restarts the child. A running child is asked to exit first.
     pub fn restart(&self) {
         let mut state = self.shared.lock();
-        state.held = false;
-        state.restarting = state.end();
+        state.keep_down = false;
+        state.restarting = state.request_exit();
         self.shared.changed.notify_all();
     }
 
-    /// Asks all children to exit, and waits up to `within`. The kernel kills any remaining children
-    /// when this process exits.
-    pub fn stop<'a>(all: impl Iterator<Item = &'a Supervised>, within: Duration) {
-        let all = all.collect::<Vec<_>>();
-        for one in &all {
-            let mut state = one.shared.lock();
+    /// Asks all children to exit, and waits up to `timeout`. The kernel kills any remaining
+    /// children when this process exits.
+    pub fn stop_all<'a>(children: impl Iterator<Item = &'a Supervised>, timeout: Duration) {
+        let children = children.collect::<Vec<_>>();
+        for child in &children {
+            let mut state = child.shared.lock();
             state.stopping = true;
-            state.end();
-            one.shared.changed.notify_all();
+            state.request_exit();
+            child.shared.changed.notify_all();
         }
-        let deadline = Instant::now() + within;
-        while Instant::now() < deadline && all.iter().any(|one| !one.is_finished()) {
-            thread::sleep(Duration::from_millis(10));
+
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline && children.iter().any(|child| !child.is_finished()) {
+            thread::sleep(POLL_PERIOD);
         }
     }
+}
+
+/// Runs the supervisor thread. Linux kills a child when the *thread* that started it ends, so this
+/// function returns only when the child is no longer needed.
+fn supervise(program: &impl Program, shared: &Shared) {
+    loop {
+        let reason = match run_once(program, shared) {
+            Ok(Some(status)) => status.to_string(),
+            Ok(None) => return,
+            Err(error) => format!("cannot be started: {error}"),
+        };
+
+        // An exit that the user has requested is not reported.
+        if shared.wait_for_requested_restart() {
+            continue;
+        }
+        if shared.lock().stopping {
+            return;
+        }
+
+        let should_restart = program.on_exit(&reason);
+        if !should_restart {
+            return;
+        }
+        thread::sleep(RESTART_DELAY);
+    }
+}
+
+/// Runs the program until it exits. Returns `None`, and starts nothing, if the supervision is
+/// ending.
+fn run_once(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitStatus>> {
+    let mut command = program.command();
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    // Ctrl-C must reach only the parent, which then stops its children in order.
+    command.process_group(0);
+    quorate_process::tie_to_parent(&mut command);
+
+    // Hold the lock while spawning, so that `stop_all` either prevents the start or sees the child.
+    let mut state = shared.lock();
+    if state.stopping {
+        return Ok(None);
+    }
+    debug_assert!(state.pid.is_none(), "the previous process has not exited");
+    let mut child = command.spawn()?;
+    let pid = Pid::from_child(&child);
+    state.stdin = child.stdin.take();
+    state.pid = Some(pid);
+    state.paused = false;
+    drop(state);
+
+    // This loop lasts until the child closes its standard error, which it does by exiting.
+    if let Some(stderr) = child.stderr.take() {
+        for line in BufReader::new(stderr).split(b'\n') {
+            let Ok(line) = line else { break };
+            program.on_stderr_line(&String::from_utf8_lossy(&line));
+        }
+    }
+
+    // Once the child is reaped, its process id may be reused. So wait for the exit without reaping
+    // (NOWAIT), forget the id, and only then reap.
+    let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
+    shared.lock().pid = None;
+    child.wait().map(Some)
 }
 
 impl Shared {
@@ -155,54 +222,29 @@ impl Shared {
     /// must stay down.
     fn wait_for_requested_restart(&self) -> bool {
         let mut state = self.lock();
-        let was_held = state.held;
-        while state.held && !state.stopping {
+        let was_killed = state.keep_down;
+        while state.keep_down && !state.stopping {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        !state.stopping && (std::mem::take(&mut state.restarting) || was_held)
+        if state.stopping {
+            return false;
+        }
+
+        // Apart from a stop, only a restart ends the wait of a killed child.
+        let was_restarted = std::mem::take(&mut state.restarting);
+        was_restarted || was_killed
     }
 }
 
 impl State {
-    /// Returns false if there is no process.
+    /// Sends a signal to the child. Returns false if there is no process.
     fn signal(&self, signal: Signal) -> bool {
         self.pid.is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
     /// Asks the child to exit, even if it is paused. Returns false if it is not running.
-    fn end(&mut self) -> bool {
+    fn request_exit(&mut self) -> bool {
         self.stdin = None;
         self.signal(Signal::CONT)
     }
-}
-
-/// Runs the program until it exits. Returns `None` if all children are being stopped.
-fn run(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitStatus>> {
-    use std::os::unix::process::CommandExt;
-    let mut command = program.command();
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    // Ctrl-C must reach only the parent, which then stops its children in order.
-    command.process_group(0);
-    quorate_process::tie_to_parent(&mut command);
-    let (mut child, pid) = {
-        let mut state = shared.lock();
-        if state.stopping {
-            return Ok(None);
-        }
-        let mut child = command.spawn()?;
-        let pid = Pid::from_child(&child);
-        state.stdin = child.stdin.take();
-        state.pid = Some(pid);
-        state.paused = false;
-        (child, pid)
-    };
-    if let Some(stderr) = child.stderr.take() {
-        BufReader::new(stderr).split(b'\n').map_while(Result::ok).for_each(|line| {
-            program.on_stderr_line(&String::from_utf8_lossy(&line));
-        });
-    }
-    // After `wait`, the process id may be reused, so clear it first.
-    let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-    shared.lock().pid = None;
-    child.wait().map(Some)
 }
