@@ -19,7 +19,9 @@ pub struct CleanArgs {
 pub(super) fn run(args: &CleanArgs) -> Exit {
     match leftovers::clean(&args.run) {
         Ok(removed) => {
-            removed.iter().for_each(|path| println!("{}", path.display()));
+            for path in removed {
+                println!("{}", path.display());
+            }
             Exit::Yes
         }
         Err(error @ CleanError::NoRun { .. }) => crate::cli::usage(&error.to_string()),

@@ -1,5 +1,11 @@
-//! `quorate compare`: runs the same workload and fault schedule on several systems, and writes a
-//! report.
+//! `quorate compare`: runs the same workload and faults on several systems, and writes a report.
+//!
+//! The crate `quorate_referee` does the testing. This file prepares a [`Comparison`] for it, and
+//! presents the result:
+//!
+//! 1. Turn the flags into a [fault plan](super::plan) and *entrants*, the systems to compare.
+//! 2. Run the entrants one after another, which records a history of requests for each.
+//! 3. Check the histories, write the HTML report, and print the [verdicts](super::verdicts).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,177 +14,95 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use jiff::Timestamp;
 use quorate_referee::{
-    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultPlan, Pace,
-    RunnerError, Settings, TestEnvironment, check_runs, compare, decides, is_in_memory, leftovers,
+    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultPlan, RunnerError,
+    Settings, TestEnvironment, check_runs, compare, decides, is_in_memory, leftovers,
     machine_facts, network, shell_word, system_named, write_report,
 };
 use tokio::sync::watch;
 
 use super::compare_args::{CompareArgs, Net};
-use super::plan::{default_rate, fault_choice, plan, read_scenario, slowest};
+use super::plan::{default_rate, fault_choice, fault_plan, read_scenario};
 use super::progress::Progress;
 use super::verdicts::print_report;
+use crate::cli::servers::serve::stop_signal;
 use crate::cli::{Exit, usage};
 
-/// Runs the comparison, prints the table and the page's path.
+/// Runs the comparison, and prints its verdicts and the path of its report.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.print_scenario {
         print!("{}", read_scenario(name).map_err(anyhow::Error::msg)?);
         return Ok(Exit::Yes);
     }
-    let plan = match describe(&args.systems).and_then(|systems| plan(&args, &systems)) {
+
+    let plan = match check_and_plan(&args) {
         Ok(plan) => plan,
         Err(error) => return Ok(usage(&error)),
     };
-    let seed = plan.seed;
     let started = Timestamp::now();
-    let out = args.out.clone().unwrap_or_else(|| {
-        PathBuf::from("quorate-runs").join(format!("{}-{seed}", started.strftime("%Y%m%dT%H%M%SZ")))
-    });
-    if args.net == Net::Netns
-        && let Some(error) = network::missing()
-    {
-        return Ok(usage(&error));
-    }
-    let place = place(&out)?.prepare(&plan.actions(), args.net == Net::Netns, plan.nodes)?;
-    let entrants = match entrants(&args.systems, &place) {
+    let out = args.out.clone().unwrap_or_else(|| default_directory(started, plan.seed));
+
+    // Preparing may move this process into new namespaces, so it must precede any other thread.
+    let program = std::env::current_exe().context("cannot find the quorate executable")?;
+    let environment = TestEnvironment::new(program, out.clone());
+    let environment =
+        environment.prepare(&plan.actions(), args.net.has_namespaces(), plan.nodes)?;
+    let entrants = match create_entrants(&args.systems, &environment) {
         Ok(entrants) => entrants,
         Err(error) => return Ok(usage(&error)),
     };
-    if fs::read_dir(&out).is_ok_and(|mut dir| dir.next().is_some()) {
-        return Ok(usage(&format!("{} already exists and is not empty", out.display())));
-    }
-    if is_in_memory(&out) {
-        return Ok(usage(&format!(
-            "{} is in memory, so writes would not be durable: use --out to choose a directory on a \
-             disk",
-            out.display()
-        )));
-    }
-    let made = !out.exists();
-    fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
-    if let Some(exit) = run_in(&args, plan, entrants, &out, started)? {
-        return Ok(exit);
-    }
-    if made {
-        fs::remove_dir_all(&out).with_context(|| format!("cannot remove {}", out.display()))?;
-    }
-    Ok(Exit::NotDone)
-}
 
-/// Runs the comparison in the existing directory `out`. Returns `None` if it was interrupted and
-/// produced nothing worth keeping.
-fn run_in(
-    args: &CompareArgs,
-    plan: FaultPlan,
-    entrants: Vec<Entrant>,
-    out: &Path,
-    started: Timestamp,
-) -> anyhow::Result<Option<Exit>> {
-    let choice = fault_choice(args, &entrants);
-    // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
-    let is_adaptive = choice == FaultChoice::Stress
-        && entrants.iter().any(|entrant| entrant.system.capabilities().registers);
-    let pace = if is_adaptive { Pace::default() } else { slowest(&entrants) };
-    let rate = args.rate.unwrap_or_else(|| default_rate(&entrants, &plan, pace));
-    let command = command(args, &plan, &choice, rate);
-    let comparison = Comparison {
-        entrants,
-        skipped: Vec::new(),
-        settings: Settings { rate, ..Settings::default() },
-        out: out.to_owned(),
-        command,
-        started_at: started.to_string(),
-        facts: facts(out, args.net)?,
-        nodes: plan.nodes,
-        plan,
-    };
-    leftovers::mark(out, &comparison.command)
+    if let Err(error) = check_directory(&out) {
+        return Ok(usage(&error));
+    }
+    let is_new_directory = !out.exists();
+    fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
+
+    // The mark lets `quorate clean` recognise the directory if this process is killed.
+    let comparison = build_comparison(&args, plan, entrants, &out, started)?;
+    leftovers::mark(&out, &comparison.command)
         .with_context(|| format!("cannot write to {}", out.display()))?;
-    let progress = Progress::new(comparison.entrants.len(), comparison.plan.length_ms);
-    let runtime = crate::cli::runtime()?;
-    let checked = runtime.block_on(async {
-        tokio::select! {
-            checked = compare_and_check(comparison, &progress) => checked,
-            never = progress.tick() => match never {},
+
+    let Some(checked) = run_with_progress(comparison)? else {
+        eprintln!("quorate: interrupted; all started processes have been stopped");
+        if is_new_directory {
+            fs::remove_dir_all(&out).with_context(|| format!("cannot remove {}", out.display()))?;
         }
-    });
-    // Do not wait for an analysis that was interrupted.
-    runtime.shutdown_background();
-    let checked = match checked {
-        Ok(checked) => checked,
-        Err(CompareError::Runner(RunnerError::Interrupted)) => {
-            progress.finish();
-            eprintln!("quorate: interrupted; all started processes have been stopped");
-            return Ok(None);
-        }
-        Err(error) => {
-            progress.finish();
-            anyhow::bail!(
-                "{error}\nThe referee could not finish, so there is no verdict. The logs are in {}",
-                out.display()
-            );
-        }
+        return Ok(Exit::NotDone);
     };
-    progress.finish();
-    let page = write_report(&checked, out)
+
+    let page = write_report(&checked, &out)
         .with_context(|| format!("cannot write the report to {}", out.display()))?;
     let exit = print_report(&checked, &page);
     if args.open {
-        open(&page);
+        open_in_browser(&page);
     }
-    Ok(Some(exit))
+    Ok(exit)
 }
 
-/// Creates the systems without running them, to validate their names and query their capabilities.
-fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
-    entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new()))
-}
+/// Checks that the systems and this machine can do what the flags ask, and returns the fault plan.
+fn check_and_plan(args: &CompareArgs) -> Result<FaultPlan, String> {
+    // The plan depends on what the systems support, but their real environment depends on the plan.
+    // So these entrants get a placeholder environment, and are never started.
+    let placeholder = TestEnvironment::new(PathBuf::new(), PathBuf::new());
+    let entrants = create_entrants(&args.systems, &placeholder)?;
+    let plan = fault_plan(args, &entrants)?;
 
-/// Creates an environment in which systems store their data under `out`.
-fn place(out: &Path) -> anyhow::Result<TestEnvironment> {
-    let program = std::env::current_exe().context("cannot find the quorate executable")?;
-    Ok(TestEnvironment::new(program, out.to_owned()))
-}
-
-/// Describes the machine, the disk under `out`, and how partitions are created.
-fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
-    let facts = machine_facts(out);
-    let mut facts =
-        facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
-    let cutter = match net {
-        Net::Loopback => {
-            "in Quorate, by the servers' transport layer, which gossip, Raft and forwarding all use"
-        }
-        Net::Netns => {
-            "by the kernel: each server has its own network namespace, and packets are dropped at \
-             the receiver"
-        }
-    };
-    facts.push(Fact::new("links are cut", cutter));
-    Ok(facts)
-}
-
-async fn compare_and_check(
-    comparison: Comparison,
-    progress: &Progress,
-) -> Result<CheckedRuns, CompareError> {
-    let mut stop = interrupted();
-    let set =
-        compare(comparison, stop.clone(), &|system, phase| progress.tell(system, phase)).await?;
-    progress.tell("all", "checking");
-    tokio::select! {
-        checked = tokio::task::spawn_blocking(|| check_runs(set)) => {
-            checked.map_err(CompareError::Died)
-        }
-        _ = stop.wait_for(|stop| *stop) => Err(CompareError::Runner(RunnerError::Interrupted)),
+    if args.net.has_namespaces()
+        && let Some(error) = network::missing()
+    {
+        return Err(error);
     }
+    Ok(plan)
 }
 
-fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
+/// Creates an entrant for each item of `--systems`, without starting it.
+fn create_entrants(
+    names: &[String],
+    environment: &TestEnvironment,
+) -> Result<Vec<Entrant>, String> {
     let mut entrants = Vec::<Entrant>::new();
     for name in names {
-        let system = system_named(name, place).map_err(|error| error.to_string())?;
+        let system = system_named(name, environment).map_err(|error| error.to_string())?;
         if entrants.iter().any(|other| other.system.name() == system.name()) {
             let advice = "to rename one of your own systems, prefix it with NAME=";
             return Err(format!("{} is given twice; {advice}", system.name()));
@@ -188,10 +112,58 @@ fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, S
     Ok(entrants)
 }
 
-fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32) -> String {
-    let systems = shell_word(&args.systems.join(","));
+fn default_directory(started: Timestamp, seed: u64) -> PathBuf {
+    let time = started.strftime("%Y%m%dT%H%M%SZ");
+    Path::new("quorate-runs").join(format!("{time}-{seed}"))
+}
+
+/// Checks that a directory can hold the results and the servers' data.
+fn check_directory(out: &Path) -> Result<(), String> {
+    if fs::read_dir(out).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} already exists and is not empty", out.display()));
+    }
+    if is_in_memory(out) {
+        return Err(format!(
+            "{} is in memory, so writes would not be durable: use --out to choose a directory on a \
+             disk",
+            out.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Gathers the referee's input. The directory `out` must exist, because its disk is measured.
+fn build_comparison(
+    args: &CompareArgs,
+    plan: FaultPlan,
+    entrants: Vec<Entrant>,
+    out: &Path,
+    started: Timestamp,
+) -> anyhow::Result<Comparison> {
+    let choice = fault_choice(args, &entrants);
+    let rate = args.rate.unwrap_or_else(|| default_rate(&entrants, &plan, &choice));
+    Ok(Comparison {
+        entrants,
+        skipped: Vec::new(),
+        settings: Settings { rate, ..Settings::default() },
+        out: out.to_owned(),
+        command: command_to_repeat(args, &plan, &choice, rate),
+        started_at: started.to_string(),
+        facts: describe_setup(out, args.net)?,
+        nodes: plan.nodes,
+        plan,
+    })
+}
+
+/// Returns the command line that repeats this comparison, with all defaults filled in.
+fn command_to_repeat(
+    args: &CompareArgs,
+    plan: &FaultPlan,
+    choice: &FaultChoice,
+    rate: u32,
+) -> String {
     let seed = plan.seed;
-    let faults = match (&args.schedule, &args.scenario) {
+    let fault_flags = match (&args.schedule, &args.scenario) {
         (Some(path), _) => format!("--schedule {}", path.display()),
         (None, Some(name)) => format!("--scenario {} --seed {seed}", shell_word(name)),
         (None, None) => format!(
@@ -200,17 +172,78 @@ fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32
             plan.length_ms / 1_000,
         ),
     };
-    format!(
-        "quorate compare --systems {systems} {faults} --net {} --rate {rate}",
-        args.net.as_str()
-    )
+
+    let systems = shell_word(&args.systems.join(","));
+    let net = args.net.as_str();
+    format!("quorate compare --systems {systems} {fault_flags} --net {net} --rate {rate}")
+}
+
+/// Describes the machine, the disk under `out`, and how partitions are created, for the report.
+fn describe_setup(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
+    let mut facts = machine_facts(out)
+        .with_context(|| format!("cannot measure the disk under {}", out.display()))?;
+    let mechanism = match net {
+        Net::Loopback => {
+            "in Quorate, by the servers' transport layer, which gossip, Raft and forwarding all use"
+        }
+        Net::Netns => {
+            "by the kernel: each server has its own network namespace, and packets are dropped at \
+             the receiver"
+        }
+    };
+    facts.push(Fact::new("links are cut", mechanism));
+    Ok(facts)
+}
+
+/// Runs and checks the comparison, with a progress bar. Returns `None` if a signal interrupted it.
+fn run_with_progress(comparison: Comparison) -> anyhow::Result<Option<CheckedRuns>> {
+    let out = comparison.out.clone();
+    let progress = Progress::new(comparison.entrants.len(), comparison.plan.length_ms);
+    let runtime = crate::cli::runtime()?;
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = run_and_check(comparison, &progress) => result,
+            never = progress.advance_forever() => match never {},
+        }
+    });
+
+    // Dropping the runtime would wait for a check that was interrupted.
+    runtime.shutdown_background();
+    progress.finish();
+
+    match result {
+        Ok(checked) => Ok(Some(checked)),
+        Err(CompareError::Runner(RunnerError::Interrupted)) => Ok(None),
+        Err(error) => anyhow::bail!(
+            "{error}\nThe referee could not finish, so there is no verdict. The logs are in {}",
+            out.display()
+        ),
+    }
+}
+
+async fn run_and_check(
+    comparison: Comparison,
+    progress: &Progress,
+) -> Result<CheckedRuns, CompareError> {
+    let mut stop = watch_for_stop_signal();
+    let on_phase = |system: &str, phase: &str| progress.on_phase(system, phase);
+    let runs = compare(comparison, stop.clone(), &on_phase).await?;
+
+    // The check cannot be cancelled, so it runs on a thread that a signal can leave behind.
+    progress.on_phase("all", "checking");
+    tokio::select! {
+        checked = tokio::task::spawn_blocking(|| check_runs(runs)) => {
+            checked.map_err(CompareError::Died)
+        }
+        _ = stop.wait_for(|stop| *stop) => Err(CompareError::Runner(RunnerError::Interrupted)),
+    }
 }
 
 /// Returns a channel whose value becomes true on SIGINT or SIGTERM.
-fn interrupted() -> watch::Receiver<bool> {
+fn watch_for_stop_signal() -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
-        crate::cli::servers::serve::stop_signal().await;
+        stop_signal().await;
         let _ = sender.send(true);
         sender.closed().await;
     });
@@ -218,15 +251,15 @@ fn interrupted() -> watch::Receiver<bool> {
 }
 
 /// Opens the report in a browser. A failure is not fatal, because the path has been printed.
-fn open(page: &Path) {
+fn open_in_browser(page: &Path) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let quiet = Command::new(opener)
+    let spawned = Command::new(opener)
         .arg(page)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    if let Err(error) = quiet {
+    if let Err(error) = spawned {
         eprintln!("quorate: cannot open the page ({opener}: {error})");
     }
 }

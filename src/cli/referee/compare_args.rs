@@ -80,6 +80,7 @@ fn faults_help() -> String {
     )
 }
 
+/// Returns the names of the built-in scenarios.
 pub(super) fn scenario_names() -> [&'static str; SCENARIOS.len()] {
     SCENARIOS.map(|(name, _)| name)
 }
@@ -94,6 +95,10 @@ pub enum Net {
 }
 
 impl Net {
+    pub(super) fn has_namespaces(self) -> bool {
+        self == Net::Netns
+    }
+
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Net::Loopback => "loopback",
@@ -103,6 +108,10 @@ impl Net {
 }
 
 fn parse_net(text: &str) -> Result<Net, String> {
-    let known = [Net::Loopback, Net::Netns].into_iter().find(|net| net.as_str() == text);
-    known.ok_or_else(|| format!("unknown --net {text:?}: use loopback or netns"))
+    for net in [Net::Loopback, Net::Netns] {
+        if net.as_str() == text {
+            return Ok(net);
+        }
+    }
+    Err(format!("unknown --net {text:?}: use loopback or netns"))
 }

@@ -1,4 +1,8 @@
-//! `quorate export`: writes a history in the formats of other checkers.
+//! `quorate export`: writes a history in the formats of other checkers, so that they can confirm
+//! the referee's verdict on linearizability.
+//!
+//! Those checkers know registers instead of names, so each name is exported as a register, in a
+//! file of its own. The keys of a Maelstrom node's history are registers already.
 
 use std::fs;
 use std::path::PathBuf;
@@ -34,28 +38,32 @@ enum ExportFormat {
 
 /// Writes a file for each name, and prints their number.
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
-    let shown = args.history.display();
-    let text = fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown}"))?;
-    let recorded =
-        read_history(&text, None).with_context(|| format!("{shown} is not a history of names"))?;
-    let (registers, noun) = match recorded {
-        History::Own { names, registers, .. } => (
-            export::all_registers(&names, &registers),
-            if registers.is_empty() { "name" } else { "key" },
-        ),
-        History::Incomplete(error) => bail!("{shown}: {error}"),
-        History::Jepsen(_) => bail!("{shown} is not a history of names"),
+    let shown_path = args.history.display();
+    let text =
+        fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown_path}"))?;
+    let history = read_history(&text, None)
+        .with_context(|| format!("{shown_path} is not a history of names"))?;
+    let (name_calls, key_calls) = match history {
+        History::Own { names, registers, .. } => (names, registers),
+        History::Incomplete(error) => bail!("{shown_path}: {error}"),
+        History::Jepsen(_) => bail!("{shown_path} is not a history of names"),
     };
+    let registers = export::all_registers(&name_calls, &key_calls);
+
     fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot create {}", args.out.display()))?;
     for (name, calls) in &registers {
-        let (text, ending) = match args.form {
+        let (contents, extension) = match args.form {
             ExportFormat::Edn => (export::edn(calls), "edn"),
             ExportFormat::Log => (export::log(calls), "log"),
         };
-        let path = args.out.join(format!("{}.{ending}", utf8_percent_encode(name, ESCAPED)));
-        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+        // A name may contain a slash.
+        let stem = utf8_percent_encode(name, ESCAPED);
+        let path = args.out.join(format!("{stem}.{extension}"));
+        fs::write(&path, contents).with_context(|| format!("cannot write {}", path.display()))?;
     }
+
+    let noun = if key_calls.is_empty() { "name" } else { "key" };
     println!("{} in {}", quorate_referee::plural(registers.len(), noun), args.out.display());
     Ok(Exit::Yes)
 }

@@ -50,9 +50,11 @@ pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
 pub fn values_of(flag: &str) -> Option<Vec<&'static str>> {
     match flag {
         "systems" => Some(system_names().collect()),
-        "faults" => Some(
-            FaultKind::ALL.map(FaultKind::as_str).into_iter().chain(["stress", "none"]).collect(),
-        ),
+        "faults" => {
+            let mut choices = FaultKind::ALL.map(FaultKind::as_str).to_vec();
+            choices.extend(["stress", "none"]);
+            Some(choices)
+        }
         "net" => Some(vec![Net::Loopback.as_str(), Net::Netns.as_str()]),
         "model" => Some(HistoryModel::ALL.map(HistoryModel::as_str).to_vec()),
         _ => None,

@@ -1,119 +1,162 @@
 //! Chooses the faults and the request rate of a comparison.
+//!
+//! All *entrants*, the systems under comparison, go through the same *fault plan*: a list of faults
+//! with their times. The plan has one of three sources:
+//!
+//! - a *schedule* (`--schedule`), which records the faults of an earlier run;
+//! - a *scenario* (`--scenario`), which describes regions and timed steps in TOML;
+//! - otherwise the seed, from which faults of the chosen kinds (`--faults`) are generated.
+//!
+//! Not every system supports every fault, so a scenario or a choice of faults is checked before
+//! anything starts. The errors in this file are usage errors, worded for the user.
 
 use std::fs;
+use std::path::Path;
 
 use quorate_referee::{
     ActionName, Entrant, FaultChoice, FaultKind, FaultKinds, FaultPlan, Pace, SCENARIOS, Schedule,
-    Settings, unknown_word,
+    Settings, System, unknown_word,
 };
 
 use super::compare_args::{CompareArgs, Net, scenario_names};
 
+/// The length of each system's run, unless its faults need more time.
 const DEFAULT_SECONDS: u64 = 20;
 
 /// Returns the faults to inject.
-pub(super) fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
+pub(super) fn fault_plan(args: &CompareArgs, entrants: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
-        let text = fs::read_to_string(path)
-            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        let schedule = Schedule::read(&text).map_err(|error| {
-            let is_scenario = path.extension().is_some_and(|extension| extension == "toml");
-            let advice = if is_scenario { ". Pass a scenario with --scenario" } else { "" };
-            format!("{}: {error}{advice}", path.display())
-        })?;
-        let plan = FaultPlan::from(schedule);
-        if plan.deployment.is_some() {
-            check_scenario(systems, &plan, args.net)?;
+        let plan = plan_from_schedule(path)?;
+        let is_of_scenario = plan.deployment.is_some();
+        if is_of_scenario {
+            check_scenario(entrants, &plan, args.net)?;
         }
         return Ok(plan);
     }
+
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     if let Some(name) = &args.scenario {
-        let plan =
-            FaultPlan::of_scenario(&read_scenario(name)?, seed).map_err(|error| {
-                match name.ends_with(".json") {
-                    true => format!("{name} is not a scenario: pass a schedule with --schedule"),
-                    false => format!("{name}: {error}"),
-                }
-            })?;
-        check_scenario(systems, &plan, args.net)?;
+        let plan = plan_from_scenario(name, seed)?;
+        check_scenario(entrants, &plan, args.net)?;
         return Ok(plan);
     }
-    let choice = fault_choice(args, systems);
-    check_faults(systems, choice.required_kinds(), args.net)?;
+    generate_plan(args, entrants, seed)
+}
+
+fn plan_from_schedule(path: &Path) -> Result<FaultPlan, String> {
+    let text = fs::read_to_string(path)
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    match Schedule::read(&text) {
+        Ok(schedule) => Ok(FaultPlan::from(schedule)),
+        Err(error) => {
+            let is_scenario = path.extension().is_some_and(|extension| extension == "toml");
+            let advice = if is_scenario { ". Pass a scenario with --scenario" } else { "" };
+            Err(format!("{}: {error}{advice}", path.display()))
+        }
+    }
+}
+
+fn plan_from_scenario(name: &str, seed: u64) -> Result<FaultPlan, String> {
+    let text = read_scenario(name)?;
+    match FaultPlan::of_scenario(&text, seed) {
+        Ok(plan) => Ok(plan),
+        Err(_) if name.ends_with(".json") => {
+            Err(format!("{name} is not a scenario: pass a schedule with --schedule"))
+        }
+        Err(error) => Err(format!("{name}: {error}")),
+    }
+}
+
+/// Returns the text of a built-in scenario, or else of a file.
+pub(super) fn read_scenario(name: &str) -> Result<String, String> {
+    if let Some((_, text)) = SCENARIOS.iter().find(|(built_in, _)| *built_in == name) {
+        return Ok((*text).to_owned());
+    }
+
+    let looks_like_path = name.contains(['.', '/']);
+    match fs::read_to_string(name) {
+        Ok(text) => Ok(text),
+        Err(error) if looks_like_path => Err(format!("cannot read {name}: {error}")),
+        Err(_) => Err(unknown_word("scenario", name, &scenario_names())),
+    }
+}
+
+fn generate_plan(args: &CompareArgs, entrants: &[Entrant], seed: u64) -> Result<FaultPlan, String> {
+    let choice = fault_choice(args, entrants);
+    check_faults(entrants, choice.required_kinds(), args.net)?;
+
+    // A fault must last long enough for the slowest system to elect a leader and make progress.
+    let fault_ms = slowest_pace(entrants).fault_ms();
     let nodes = usize::from(args.nodes);
-    let fault_ms = slowest(systems).fault_ms();
     match choice {
         FaultChoice::Turns(kinds) => {
-            let needed = FaultPlan::seconds_for(&kinds, fault_ms);
-            let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
+            let needed_seconds = FaultPlan::seconds_for(&kinds, fault_ms);
+            let seconds = args.seconds_per_system.unwrap_or(needed_seconds.max(DEFAULT_SECONDS));
             FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
                 .map_err(|error| error.to_string())
         }
         FaultChoice::Stress => {
-            let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
+            let is_supported = |kind| check_faults(entrants, &[kind], args.net).is_ok();
             FaultPlan::stress(args.seconds_per_system, nodes, seed, fault_ms, &is_supported)
                 .map_err(|error| error.to_string())
         }
     }
 }
 
-/// Returns the user's choice of faults, or else the first default of a system that suits them all.
-pub(super) fn fault_choice(args: &CompareArgs, systems: &[Entrant]) -> FaultChoice {
-    let mut defaults = systems.iter().filter_map(|entrant| entrant.system.default_faults());
-    let suitable =
-        defaults.find(|choice| check_faults(systems, choice.required_kinds(), args.net).is_ok());
-    args.faults
-        .clone()
-        .or(suitable)
-        .unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
-}
-
-/// Returns the text of a built-in scenario, or else of a file.
-pub(super) fn read_scenario(name: &str) -> Result<String, String> {
-    if let Some((_, text)) = SCENARIOS.iter().find(|(known, _)| *known == name) {
-        return Ok((*text).to_owned());
+/// Returns the user's choice of faults, or else the first default of a system that suits them all,
+/// or else a partition into halves.
+pub(super) fn fault_choice(args: &CompareArgs, entrants: &[Entrant]) -> FaultChoice {
+    if let Some(choice) = &args.faults {
+        return choice.clone();
     }
-    fs::read_to_string(name).map_err(|error| match name.contains(['.', '/']) {
-        true => format!("cannot read {name}: {error}"),
-        false => unknown_word("scenario", name, &scenario_names()),
-    })
+    for entrant in entrants {
+        if let Some(choice) = entrant.system.default_faults()
+            && check_faults(entrants, choice.required_kinds(), args.net).is_ok()
+        {
+            return choice;
+        }
+    }
+    FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves]))
 }
 
 /// Rejects faults that are unsupported by a system that affects the exit code, because its verdict
 /// would be unknown at best.
-fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
-    for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
-        let obstacle = |kind: &FaultKind| {
-            kind.actions()
-                .into_iter()
-                .find_map(|action| system.rules_out(action, net == Net::Netns))
-        };
-        if let Some((kind, reason)) = kinds.iter().find_map(|kind| Some((kind, obstacle(kind)?))) {
-            let possible = FaultKinds(
-                FaultKind::ALL.into_iter().filter(|kind| obstacle(kind).is_none()).collect(),
-            );
+fn check_faults(entrants: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
+    for entrant in entrants.iter().filter(|entrant| entrant.decides) {
+        let system = entrant.system.as_ref();
+        for &kind in kinds {
+            let Some(reason) = why_unsupported(system, kind, net) else { continue };
+
+            let mut supported = FaultKind::ALL.to_vec();
+            supported.retain(|&other| why_unsupported(system, other, net).is_none());
             return Err(format!(
-                "{} does not support the fault {kind} ({reason}). Choose --faults from {possible}",
-                system.name()
+                "{} does not support the fault {kind} ({reason}). Choose --faults from {}",
+                system.name(),
+                FaultKinds(supported)
             ));
         }
     }
     Ok(())
 }
 
+/// Returns the reason why a system cannot go through a kind of fault, or `None` if it can.
+fn why_unsupported(system: &dyn System, kind: FaultKind, net: Net) -> Option<String> {
+    kind.actions().into_iter().find_map(|action| system.rules_out(action, net.has_namespaces()))
+}
+
 /// Rejects a scenario that any system cannot go through, because its figures would be misleading.
-fn check_scenario(systems: &[Entrant], plan: &FaultPlan, net: Net) -> Result<(), String> {
-    for Entrant { system, .. } in systems {
-        let obstacle = |action| system.rules_out(action, net == Net::Netns);
+fn check_scenario(entrants: &[Entrant], plan: &FaultPlan, net: Net) -> Result<(), String> {
+    let has_latency = !plan.regions().latency().is_empty();
+    for Entrant { system, .. } in entrants {
         let name = system.name();
-        if let Some(reason) = obstacle(ActionName::Delay)
-            && !plan.regions().latency().is_empty()
+        if has_latency
+            && let Some(reason) = system.rules_out(ActionName::Delay, net.has_namespaces())
         {
             return Err(format!("{name} cannot run with latency between regions ({reason})"));
         }
+
         for fault in &plan.faults {
-            if let Some(reason) = obstacle(fault.action.name()) {
+            if let Some(reason) = system.rules_out(fault.action.name(), net.has_namespaces()) {
                 let step = fault.as_step();
                 return Err(format!(
                     "{name} does not support the step \"{step}\" ({reason}). Change the step, or \
@@ -125,13 +168,24 @@ fn check_scenario(systems: &[Entrant], plan: &FaultPlan, net: Net) -> Result<(),
     Ok(())
 }
 
-pub(super) fn slowest(entrants: &[Entrant]) -> Pace {
-    entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
+/// Returns the requests per second for a comparison without `--rate`.
+pub(super) fn default_rate(entrants: &[Entrant], plan: &FaultPlan, choice: &FaultChoice) -> u32 {
+    // The slowest system normally sets the rate. But `stress` needs many requests in flight, and
+    // the workload of registers (Maelstrom's lin-kv) lowers its own rate if the nodes fall behind.
+    let has_registers = entrants.iter().any(|entrant| entrant.system.capabilities().registers);
+    let is_adaptive = *choice == FaultChoice::Stress && has_registers;
+    let pace = if is_adaptive { Pace::default() } else { slowest_pace(entrants) };
+
+    // A long run needs a lower rate, so that its history stays within the size limit.
+    let settings = Settings::default();
+    let mut rate = pace.rate.unwrap_or(settings.rate);
+    for entrant in entrants {
+        rate = rate.min(settings.rate_max(plan, entrant.system.capabilities()));
+    }
+    rate
 }
 
-/// Returns the usual rate, or a lower one if the run is too long for that.
-pub(super) fn default_rate(entrants: &[Entrant], plan: &FaultPlan, pace: Pace) -> u32 {
-    let settings = Settings::default();
-    let limit = |entrant: &Entrant| settings.rate_max(plan, entrant.system.capabilities());
-    entrants.iter().map(limit).fold(pace.rate.unwrap_or(settings.rate), u32::min)
+/// Returns the timeouts and the load that suit all systems.
+fn slowest_pace(entrants: &[Entrant]) -> Pace {
+    entrants.iter().map(|entrant| entrant.system.pace()).fold(Pace::default(), Pace::slower)
 }

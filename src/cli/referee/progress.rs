@@ -1,42 +1,58 @@
 //! Shows the progress of a comparison.
+//!
+//! The systems run one after another, each for the length of the fault plan. The bar measures that
+//! time in milliseconds, and stands still while a system starts or stops. The referee announces
+//! each *phase* of a run by name, and the bar shows that name.
 
 use std::convert::Infallible;
 use std::io::IsTerminal;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+const REDRAW_PERIOD: Duration = Duration::from_millis(100);
+/// The phase in which a run sends its first requests, before any fault.
+const FIRST_PHASE: &str = "calm";
+/// The phase that follows a run's last request.
+const LAST_PHASE: &str = "stopping";
+
 /// A progress bar on a terminal, or one line per phase otherwise.
 pub(super) struct Progress {
     bar: ProgressBar,
-    length_ms: u64,
+    /// The length of one system's run, in milliseconds.
+    run_length_ms: u64,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Number of completed runs.
-    done: u64,
-    /// When the current run sent its first request.
-    began: Option<Instant>,
+    completed_runs: u64,
+    /// The start of the current run's requests, or `None` between runs.
+    run_began: Option<Instant>,
 }
 
 impl Progress {
-    pub(super) fn new(systems: usize, length_ms: u64) -> Self {
-        let bar = ProgressBar::new(systems as u64 * length_ms);
+    pub(super) fn new(systems: usize, run_length_ms: u64) -> Self {
+        let bar = ProgressBar::new(systems as u64 * run_length_ms);
         let style = ProgressStyle::with_template("{elapsed:>4} {bar:40} {percent:>3} %  {msg}");
         bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        Self { bar, length_ms, state: Mutex::default() }
+        Self { bar, run_length_ms, state: Mutex::default() }
     }
 
-    pub(super) fn tell(&self, system: &str, phase: &str) {
-        let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    /// Records and shows that a system has entered a phase.
+    pub(super) fn on_phase(&self, system: &str, phase: &str) {
+        let mut state = self.state();
         match phase {
-            "calm" => state.began = Some(Instant::now()),
-            "stopping" => *state = State { done: state.done + 1, began: None },
+            FIRST_PHASE => state.run_began = Some(Instant::now()),
+            LAST_PHASE => {
+                state.completed_runs += 1;
+                state.run_began = None;
+            }
             _ => {}
         }
+
+        // Without a terminal, the bar hides itself.
         let message = format!("{system}: {phase}");
         if !std::io::stderr().is_terminal() {
             eprintln!("{message}");
@@ -44,19 +60,23 @@ impl Progress {
         self.bar.set_message(message);
     }
 
-    pub(super) async fn tick(&self) -> Infallible {
+    /// Advances the bar with the clock, until the future is dropped.
+    pub(super) async fn advance_forever(&self) -> Infallible {
         loop {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            let state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-            let run = state
-                .began
-                .map_or(0, |began| began.elapsed().as_millis() as u64)
-                .min(self.length_ms);
-            self.bar.set_position(state.done * self.length_ms + run);
+            tokio::time::sleep(REDRAW_PERIOD).await;
+            let state = self.state();
+            let completed_ms = state.completed_runs * self.run_length_ms;
+            let current_ms = state.run_began.map_or(0, |began| began.elapsed().as_millis() as u64);
+            self.bar.set_position(completed_ms + current_ms.min(self.run_length_ms));
         }
     }
 
+    /// Removes the bar from the terminal.
     pub(super) fn finish(&self) {
         self.bar.finish_and_clear();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

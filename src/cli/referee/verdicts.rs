@@ -1,54 +1,74 @@
-//! Prints the verdicts of a comparison.
+//! Prints the verdicts of a comparison, and turns them into an exit code. `quorate compare` and
+//! `quorate check` both end this way.
 
 use std::path::Path;
 
-use quorate_referee::{CheckedRuns, FactKind, FinishedRun, Verdict, plural, terminal_table};
+use quorate_referee::{
+    CheckedRuns, FactKind, Findings, FinishedRun, Verdict, plural, terminal_table,
+};
 
 use crate::cli::Exit;
 
-/// Minimum length of a machine stall that is reported in the terminal.
+/// Minimum length of a stall that is reported in the terminal. A *stall* is a freeze of the
+/// referee's own machine, which is not held against any system.
 const STALL_SHOWN_MS: f64 = 250.0;
+/// The number of columns if the output is not a terminal.
+const DEFAULT_WIDTH: u16 = 100;
 
-/// Prints the table and the page's path, and returns the exit code of the verdicts.
+/// Prints the table and the path of the HTML report, and returns the exit code of the verdicts.
 pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
-    println!("{}", terminal_table(checked, width()));
-    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-        for warning in run.facts_of(FactKind::Warning) {
-            eprintln!("quorate: {}: {warning}", found.system);
-        }
-        for reason in run.facts_of(FactKind::Unfinished) {
-            eprintln!("quorate: {}: the run could not be finished: {reason}", found.system);
-        }
-        let longest = found.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
-        if longest >= STALL_SHOWN_MS {
-            let stalls = format!(
-                "{} stalled {}, for up to {longest:.0} ms",
-                run.what_stalls(),
-                plural(found.stalls_ms.len(), "time")
-            );
-            eprintln!(
-                "quorate: {}: {stalls}; delays caused by a stall do not count as violations",
-                found.system
-            );
-        }
+    println!("{}", terminal_table(checked, terminal_width()));
+    for (run, findings) in checked.set.runs.iter().zip(&checked.findings) {
+        print_caveats(run, findings);
     }
-    println!("The full report, with the timeline and every guarantee and figure:");
-    println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
 
-    let is_unfinished = |run: &FinishedRun| run.early_end().is_some();
-    match checked.verdict() {
-        Some(Verdict::Violated) => Exit::No,
-        _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,
-        // No system ran to its end, so nothing is known.
-        None if checked.set.runs.iter().all(is_unfinished) => Exit::Unknown,
-        Some(Verdict::Holds) | None => Exit::Yes,
-        Some(Verdict::Unknown) => Exit::Unknown,
+    let absolute_page = std::path::absolute(page).unwrap_or_else(|_| page.to_owned());
+    println!("The full report, with the timeline and every guarantee and figure:");
+    println!("{}", absolute_page.display());
+    exit_code(checked)
+}
+
+/// Prints what the user should know before trusting the verdicts of a run.
+fn print_caveats(run: &FinishedRun, findings: &Findings) {
+    let system = &findings.system;
+    for warning in run.facts_of(FactKind::Warning) {
+        eprintln!("quorate: {system}: {warning}");
+    }
+    for reason in run.facts_of(FactKind::Unfinished) {
+        eprintln!("quorate: {system}: the run could not be finished: {reason}");
+    }
+
+    let longest_ms = findings.stalls_ms.iter().map(|(from, to)| to - from).fold(0.0, f64::max);
+    if longest_ms >= STALL_SHOWN_MS {
+        eprintln!(
+            "quorate: {system}: {} stalled {}, for up to {longest_ms:.0} ms; delays caused by a \
+             stall do not count as violations",
+            run.what_stalls(),
+            plural(findings.stalls_ms.len(), "time")
+        );
     }
 }
 
-/// Returns the width of the terminal, or a readable default if the output is not a terminal.
-fn width() -> u16 {
-    let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
-    let terminal = || rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
-    asked.or_else(terminal).filter(|columns| *columns > 0).unwrap_or(100)
+fn exit_code(checked: &CheckedRuns) -> Exit {
+    let no_run_finished = checked.set.runs.iter().all(|run| run.early_end().is_some());
+    match checked.verdict() {
+        // A violation counts even if the comparison could not be finished.
+        Some(Verdict::Violated) => Exit::No,
+        _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,
+        Some(Verdict::Holds) => Exit::Yes,
+        Some(Verdict::Unknown) => Exit::Unknown,
+        // There is no verdict if only systems such as etcd ran, which do not affect the exit code.
+        None if no_run_finished => Exit::Unknown,
+        None => Exit::Yes,
+    }
+}
+
+/// Returns the number of columns. The variable `COLUMNS` takes precedence over the terminal.
+fn terminal_width() -> u16 {
+    let configured = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
+    let measured = rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
+    match configured.or(measured) {
+        Some(0) | None => DEFAULT_WIDTH,
+        Some(columns) => columns,
+    }
 }
