@@ -1,4 +1,7 @@
 //! `quorate agent`: serves DNS and a part of Consul's API to the programs on this machine.
+//!
+//! The agent itself is the crate `quorate_agent`. This file turns the flags into its configuration,
+//! and connects it to signals and to systemd.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -21,8 +24,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::health::agent_readiness;
 use super::serve::{raise_descriptor_limit, stop_signal};
 use super::systemd::{self, SystemdArgs};
-use crate::cli::Exit;
 use crate::cli::connect::{EndpointOrder, Servers, UsageError};
+use crate::cli::{Exit, usage};
+
+const MEMORY_MIN_MIB: usize = Config::MEMORY_MIN >> 20;
 
 #[derive(Args, Debug)]
 pub(crate) struct AgentArgs {
@@ -43,7 +48,7 @@ pub(crate) struct AgentArgs {
     node_name: Option<DnsName>,
     /// A directory with Consul's service definitions in JSON, such as /etc/consul.d (repeat for
     /// more). It is read at startup and on SIGHUP
-    #[arg(long, env = "QUORATE_CONFIG_DIR", value_name = "DIR", value_parser = directory)]
+    #[arg(long, env = "QUORATE_CONFIG_DIR", value_name = "DIR", value_parser = parse_directory)]
     #[arg(value_delimiter = ',')]
     config_dir: Vec<PathBuf>,
     /// List what works in --config-dir and what does not, and exit without registering anything
@@ -63,7 +68,7 @@ pub(crate) struct AgentArgs {
         env = "QUORATE_DNS",
         value_name = "ADDR",
         default_value = "127.0.0.1:8600",
-        value_parser = port
+        value_parser = parse_port
     )]
     #[arg(value_delimiter = ',')]
     dns: Vec<Port>,
@@ -73,7 +78,7 @@ pub(crate) struct AgentArgs {
         env = "QUORATE_CONSUL",
         value_name = "ADDR",
         default_value = "127.0.0.1:8500",
-        value_parser = port
+        value_parser = parse_port
     )]
     consul: Port,
     /// The domain in DNS, as in web.service.quorate; with consul, existing configurations work
@@ -103,7 +108,7 @@ pub(crate) struct AgentArgs {
     /// The memory that the agent may use, such as 128MiB. The limits on connections, blocking
     /// queries and responses are derived from it [default: the limit of the cgroup, or 1GiB without
     /// one]
-    #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
+    #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<usize>,
     /// The timeout of a request to the servers, in milliseconds
     #[arg(
@@ -120,80 +125,29 @@ pub(crate) struct AgentArgs {
     systemd: SystemdArgs,
 }
 
-/// A listen address, or `None` if the listener is turned off.
+/// The value of `--dns` or `--consul`.
 #[derive(Clone, Copy, Debug)]
-struct Port(Option<SocketAddr>);
-
-fn port(text: &str) -> Result<Port, &'static str> {
-    match text {
-        "off" => Ok(Port(None)),
-        _ => Ok(Port(Some(
-            text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:8500, or off")?,
-        ))),
-    }
-}
-
-/// Returns an absolute path, because the registrations file remembers the file of each service.
-fn directory(text: &str) -> std::io::Result<PathBuf> {
-    std::fs::read_dir(text)?;
-    std::path::absolute(text)
-}
-
-fn memory_size(text: &str) -> Result<usize, String> {
-    let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
-    bytes.filter(|bytes| *bytes >= Config::MEMORY_MIN).ok_or_else(|| {
-        format!(
-            "expected a size of at least {}MiB, such as 128MiB or 1GiB",
-            Config::MEMORY_MIN >> 20
-        )
-    })
+struct Port {
+    /// The address to listen on, or `None` for `off`.
+    address: Option<SocketAddr>,
 }
 
 /// Runs an agent until SIGINT or SIGTERM.
 pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
-    let dns = args.dns.iter().filter_map(|port| port.0).collect::<Vec<_>>();
-    if !dns.is_empty() && dns.len() < args.dns.len() {
-        return Ok(crate::cli::usage("--dns has both an address and off: pass only one of them"));
-    }
-    if dns.is_empty() && args.consul.0.is_none() {
-        return Ok(crate::cli::usage(
-            "with --dns off and --consul off there is nothing to serve: leave one of them on",
-        ));
-    }
-    if !args.config_dir.is_empty() && args.consul.0.is_none() {
-        return Ok(crate::cli::usage("--config-dir needs the Consul port: remove --consul off"));
+    if let Err(reason) = args.check_ports() {
+        return Ok(usage(reason));
     }
     raise_descriptor_limit();
+    let config = args.config();
+
+    // The agent forwards access tokens, so it must not trust whoever poses as `quorate dev`.
     args.servers.disable_discovery();
     args.servers.set_order(args.order);
-    let memory = args.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
-    if memory < Config::MEMORY_MIN {
-        tracing::warn!(
-            "clients can exhaust the memory of this cgroup: raise its limit to {}MiB",
-            Config::MEMORY_MIN >> 20
-        );
-    }
-    let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let config = Config {
-        dns,
-        consul: args.consul.0,
-        domain: args.domain,
-        datacenter: args.datacenter,
-        node_name: args.node_name.map_or(host_name, |name| name.to_string()),
-        advertise: args.advertise.map(Into::into).unwrap_or_default(),
-        config_dirs: args.config_dir,
-        service_mode: args.service_mode,
-        registrations: args.registrations,
-        catalog: args.catalog,
-        prefixes: args.prefix,
-        allowed_hosts: args.allow_host,
-        has_certificate: args.servers.has_certificate(),
-        memory,
-    };
     let client = match args.servers.client(args.mode, Duration::from_millis(args.timeout_ms)) {
         Ok(client) => client,
-        Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason)),
+        Err(UsageError(reason)) => return Ok(usage(&reason)),
     };
+
     let runtime = crate::cli::runtime()?;
     if args.dry_run {
         return Ok(runtime.block_on(dry_run(&client, &config)));
@@ -207,15 +161,71 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
             result = serve(client, config, args.systemd.ready_timeout()) => result,
         }
     });
+
     // Waiting for a slow disk could make a restart outlast the agent's leases.
     runtime.shutdown_background();
     result
 }
 
-/// Prints the result for each definition, below the path of its file.
+impl AgentArgs {
+    /// Rejects combinations of listeners that make no sense.
+    fn check_ports(&self) -> Result<(), &'static str> {
+        let has_dns = self.dns.iter().any(|port| port.address.is_some());
+        let has_dns_off = self.dns.iter().any(|port| port.address.is_none());
+        let has_consul = self.consul.address.is_some();
+
+        if has_dns && has_dns_off {
+            return Err("--dns has both an address and off: pass only one of them");
+        }
+        if !has_dns && !has_consul {
+            return Err(
+                "with --dns off and --consul off there is nothing to serve: leave one of them on",
+            );
+        }
+        if !self.config_dir.is_empty() && !has_consul {
+            return Err("--config-dir needs the Consul port: remove --consul off");
+        }
+        Ok(())
+    }
+
+    /// Builds the agent's configuration, with the defaults that depend on this machine.
+    fn config(&self) -> Config {
+        // `--memory` is at least the minimum, so only a cgroup's limit can be lower.
+        let memory = self.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
+        if memory < Config::MEMORY_MIN {
+            tracing::warn!(
+                "clients can exhaust the memory of this cgroup: raise its limit to \
+                 {MEMORY_MIN_MIB}MiB"
+            );
+        }
+
+        let node_name = match &self.node_name {
+            Some(name) => name.to_string(),
+            None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        };
+        Config {
+            dns: self.dns.iter().filter_map(|port| port.address).collect(),
+            consul: self.consul.address,
+            domain: self.domain.clone(),
+            datacenter: self.datacenter.clone(),
+            node_name,
+            advertise: self.advertise.clone().map(Into::into).unwrap_or_default(),
+            config_dirs: self.config_dir.clone(),
+            service_mode: self.service_mode,
+            registrations: self.registrations.clone(),
+            catalog: self.catalog,
+            prefixes: self.prefix.clone(),
+            allowed_hosts: self.allow_host.clone(),
+            has_certificate: self.servers.has_certificate(),
+            memory,
+        }
+    }
+}
+
+/// Prints whether each service definition in `--config-dir` works, below the path of its file.
 async fn dry_run(client: &Client, config: &Config) -> Exit {
     let reports = check_definitions(client, config).await;
-    for of_file in reports.chunk_by(|a, b| a.path == b.path) {
+    for of_file in reports.chunk_by(|report, next| report.path == next.path) {
         println!("{}", of_file[0].path);
         for report in of_file {
             let mark = match report.verdict {
@@ -228,28 +238,28 @@ async fn dry_run(client: &Client, config: &Config) -> Exit {
         }
     }
 
-    let [works, fails, unverified] =
-        [DefinitionVerdict::Works, DefinitionVerdict::Fails, DefinitionVerdict::Unverified]
-            .map(|verdict| reports.iter().filter(|report| report.verdict == verdict).count());
-    println!("{works} accepted, {fails} rejected, {unverified} not verified. No check was run.");
-    match (fails, unverified) {
-        (0, 0) => Exit::Yes,
-        (0, _) => Exit::Unknown,
-        _ => Exit::No,
+    let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
+    let accepted = count(DefinitionVerdict::Works);
+    let rejected = count(DefinitionVerdict::Fails);
+    let unverified = count(DefinitionVerdict::Unverified);
+    println!(
+        "{accepted} accepted, {rejected} rejected, {unverified} not verified. No check was run."
+    );
+
+    if rejected > 0 {
+        Exit::No
+    } else if unverified > 0 {
+        Exit::Unknown
+    } else {
+        Exit::Yes
     }
 }
 
+/// Opens the agent's ports, and serves them. Returns only on failure.
 async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {
     let mut hangups = signal(SignalKind::hangup())?;
-    let agent = Agent::bind(client, config).await.map_err(|error| match error {
-        BindError::Dns(..) => {
-            anyhow!("{error}; choose another address with --dns, or pass --dns off")
-        }
-        BindError::Consul(..) => {
-            anyhow!("{error}; choose another address with --consul, or pass --consul off")
-        }
-        BindError::Registrations(_) => anyhow!("{error}; --registrations chooses another file"),
-    })?;
+    let agent = Agent::bind(client, config).await.map_err(with_advice)?;
+
     let dns = agent.dns_addresses();
     let consul = agent.consul_address();
     if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
@@ -258,21 +268,56 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
              catalog"
         );
     }
+    // A script that has asked for port 0 learns the real ports from this line.
     STDOUT.line(&json!({ "dns": dns.first(), "consul": consul }).to_string());
-    let reporting = async {
-        systemd::report_start(ready_timeout, async || agent_readiness(consul).await).await;
-        std::future::pending::<()>().await;
-    };
+
     let reload = agent.reloader();
-    let reloading = async {
+    let reload_on_sighup = async {
         while hangups.recv().await.is_some() {
             reload();
         }
     };
+    let check_readiness = async || agent_readiness(consul).await;
     tokio::select! {
         () = agent.run() => {}
-        () = reloading => {}
-        () = reporting => {}
+        () = reload_on_sighup => {}
+        never = systemd::report_start(ready_timeout, check_readiness) => match never {},
     }
     Ok(Exit::NotDone)
+}
+
+/// Adds the flag with which the user can avoid the error.
+fn with_advice(error: BindError) -> anyhow::Error {
+    let advice = match error {
+        BindError::Dns(..) => "choose another address with --dns, or pass --dns off",
+        BindError::Consul(..) => "choose another address with --consul, or pass --consul off",
+        BindError::Registrations(_) => "--registrations chooses another file",
+    };
+    anyhow!("{error}; {advice}")
+}
+
+fn parse_port(text: &str) -> Result<Port, &'static str> {
+    if text == "off" {
+        return Ok(Port { address: None });
+    }
+    let address = text.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:8500, or off")?;
+    Ok(Port { address: Some(address) })
+}
+
+/// Checks that a directory is readable. Returns an absolute path, because the registrations file
+/// remembers the file of each service.
+fn parse_directory(text: &str) -> std::io::Result<PathBuf> {
+    std::fs::read_dir(text)?;
+    std::path::absolute(text)
+}
+
+/// Parses a size such as `128MiB` into bytes.
+fn parse_memory(text: &str) -> Result<usize, String> {
+    if let Ok(ByteSize(bytes)) = text.parse()
+        && let Ok(bytes) = usize::try_from(bytes)
+        && bytes >= Config::MEMORY_MIN
+    {
+        return Ok(bytes);
+    }
+    Err(format!("expected a size of at least {MEMORY_MIN_MIB}MiB, such as 128MiB or 1GiB"))
 }

@@ -1,5 +1,12 @@
-//! `quorate backup` saves the `cp` table to a file. `quorate restore` bootstraps a new cluster from
-//! that file.
+//! `quorate backup` saves the `cp` registry to a file. `quorate restore` bootstraps a new cluster
+//! from that file.
+//!
+//! The server crate defines the format and does the restoring. This file adds two safeguards:
+//!
+//! - A backup is verified while it is downloaded, and gets its final name only when it is complete
+//!   and on disk. A failed attempt therefore never replaces a good backup.
+//! - A restore prints how long the operator must wait before starting the new cluster. Clients of
+//!   the old cluster may keep acting as the owners of their names until their leases expire.
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
@@ -81,19 +88,31 @@ enum SaveError {
     Write { to: String, source: io::Error },
 }
 
+/// The size and the header of a backup that was downloaded completely.
+struct CopiedBackup {
+    bytes: u64,
+    header: BackupHeader,
+}
+
+/// Runs `quorate backup`.
 pub(crate) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
-    if let (true, Some(file)) = (args.verify, &args.file) {
+    if args.verify
+        && let Some(file) = &args.file
+    {
         return verify(file);
     }
+
     crate::cli::keep_files_private();
-    let client = match &args.file {
-        None if io::stdout().is_terminal() => Err(UsageError(
-            "a backup is binary: name a FILE for it, or redirect standard output".to_owned(),
-        )),
-        _ => args.servers.client(Mode::Cp, Duration::from_millis(args.timeout_ms)),
+    let client = if args.file.is_none() && io::stdout().is_terminal() {
+        let reason = "a backup is binary: name a FILE for it, or redirect standard output";
+        Err(UsageError(reason.to_owned()))
+    } else {
+        args.servers.client(Mode::Cp, Duration::from_millis(args.timeout_ms))
     };
+
     // The long timeout allows for a large table. Retries are off so that the user learns
-    // immediately if no server is reachable.
+    // immediately if no server is reachable. A signal drops the download, and with it the
+    // `PartialFile`, which removes what has been written.
     connect::run(client.map(|client| async move {
         tokio::select! {
             exit = download(client.without_retries(), args.file.as_deref()) => exit,
@@ -102,6 +121,7 @@ pub(crate) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
     }))
 }
 
+/// Checks that a file can be restored, and prints what it contains.
 fn verify(file: &Path) -> anyhow::Result<Exit> {
     let VerifiedBackup { head, names, members, leases } = match verify_backup(file) {
         Ok(verified) => verified,
@@ -115,10 +135,8 @@ fn verify(file: &Path) -> anyhow::Result<Exit> {
             return Ok(Exit::No);
         }
     };
-    let taken_at = i64::try_from(head.taken_at.0 / 1_000)
-        .ok()
-        .and_then(|second| Timestamp::from_second(second).ok());
-    let taken_at = taken_at.map_or_else(|| "an unknown time".to_owned(), |time| time.to_string());
+
+    let taken_at = format_time(head.taken_at.0);
     println!(
         "{} is a valid backup of cluster {} at revision {}",
         file.display(),
@@ -132,46 +150,61 @@ fn verify(file: &Path) -> anyhow::Result<Exit> {
     Ok(Exit::Yes)
 }
 
+/// Formats milliseconds since the Unix epoch, to the second.
+fn format_time(unix_ms: u64) -> String {
+    if let Ok(seconds) = i64::try_from(unix_ms / 1_000)
+        && let Ok(time) = Timestamp::from_second(seconds)
+    {
+        return time.to_string();
+    }
+    "an unknown time".to_owned()
+}
+
+/// Downloads a backup to a file, or else to standard output.
 async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
     let download = match client.backup().await {
         Ok(download) => download,
         Err(error @ Error::NoResponse(_)) => return Ok(connect::report(&error)),
         Err(error) => return Err(error.into()),
     };
-    match file {
-        Some(file) => {
-            let (len, head) = save(download, file).await.context("no backup")?;
-            println!(
-                "{len} bytes in {}: cluster {} at revision {}",
-                file.display(),
-                head.cluster,
-                head.revision
-            );
-        }
-        None => {
-            copy(download, &mut io::stdout(), "standard output").await.context("no backup")?;
-        }
-    }
+
+    let Some(file) = file else {
+        copy(download, &mut io::stdout(), "standard output").await.context("no backup")?;
+        return Ok(Exit::Yes);
+    };
+    let CopiedBackup { bytes, header } = save(download, file).await.context("no backup")?;
+    println!(
+        "{bytes} bytes in {}: cluster {} at revision {}",
+        file.display(),
+        header.cluster,
+        header.revision
+    );
     Ok(Exit::Yes)
 }
 
 /// Writes a backup to a file, which appears only when the backup is complete and on disk.
-async fn save(download: Download, file: &Path) -> Result<(u64, BackupHeader), SaveError> {
+async fn save(download: Download, file: &Path) -> Result<CopiedBackup, SaveError> {
     let write_error = |source| SaveError::Write { to: file.display().to_string(), source };
-    let mut name = file.file_name().unwrap_or_default().to_owned();
-    name.push(".part");
-    let mut part = PartialFile { path: file.with_file_name(name), is_complete: false };
-    // A file left by an interrupted backup may be readable by other users.
-    let _ = fs::remove_file(&part.path);
-    let mut new = fs::File::create_new(&part.path).map_err(write_error)?;
-    let copied = copy(download, &mut new, &file.display().to_string()).await?;
-    new.sync_all().and_then(|()| fs::rename(&part.path, file)).map_err(write_error)?;
-    // Otherwise a power failure could undo the rename after the backup was reported as saved. A
-    // directory that is writable but not readable cannot be synced.
+
+    // Write to FILE.part, which is removed if `partial` is dropped early.
+    let mut partial_name = file.file_name().unwrap_or_default().to_owned();
+    partial_name.push(".part");
+    let mut partial = PartialFile { path: file.with_file_name(partial_name), is_complete: false };
+
+    // Do not reuse a file left by an interrupted backup, because it may not be private.
+    let _ = fs::remove_file(&partial.path);
+    let mut output = fs::File::create_new(&partial.path).map_err(write_error)?;
+    let copied = copy(download, &mut output, &file.display().to_string()).await?;
+    output.sync_all().map_err(write_error)?;
+
+    // Sync the directory too, or a power failure could undo the rename after the backup was
+    // reported as saved. A directory that is writable but not readable cannot be synced.
+    fs::rename(&partial.path, file).map_err(write_error)?;
     if let Ok(directory) = fs::File::open(file.with_file_name(".")) {
         directory.sync_all().map_err(write_error)?;
     }
-    part.is_complete = true;
+
+    partial.is_complete = true;
     Ok(copied)
 }
 
@@ -189,71 +222,93 @@ impl Drop for PartialFile {
     }
 }
 
-/// Copies a backup and checks that it is complete. Returns its length and its head.
+/// Copies a backup and checks that it is intact. `output_name` is for error messages.
 async fn copy(
     mut download: Download,
-    to: &mut dyn Write,
-    name: &str,
-) -> Result<(u64, BackupHeader), SaveError> {
-    let write_error = |source| SaveError::Write { to: name.to_owned(), source };
+    output: &mut dyn Write,
+    output_name: &str,
+) -> Result<CopiedBackup, SaveError> {
+    let write_error = |source| SaveError::Write { to: output_name.to_owned(), source };
     let mut check = BackupCheck::default();
-    let mut len = 0;
-    while let Some(piece) = download.next().await.map_err(SaveError::Download)? {
-        check.push(&piece).map_err(SaveError::Damaged)?;
-        to.write_all(&piece).map_err(write_error)?;
-        len += piece.len() as u64;
+    let mut bytes = 0;
+    while let Some(chunk) = download.next().await.map_err(SaveError::Download)? {
+        check.push(&chunk).map_err(SaveError::Damaged)?;
+        output.write_all(&chunk).map_err(write_error)?;
+        bytes += chunk.len() as u64;
     }
-    to.flush().map_err(write_error)?;
-    Ok((len, check.end().map_err(SaveError::Damaged)?))
+    output.flush().map_err(write_error)?;
+
+    let header = check.end().map_err(SaveError::Damaged)?;
+    Ok(CopiedBackup { bytes, header })
 }
 
+/// Runs `quorate restore`: creates the data directory of a new cluster's first server, and prints
+/// the operator's next steps.
 pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     crate::cli::keep_files_private();
-    let RestoreArgs { file, from, data, name, peer, revision_above } = args;
-    let source = match (&file, &from) {
+    let RestoreArgs { file, from: survivor, data, name, peer, revision_above } = args;
+    let source = match (&file, &survivor) {
         (Some(file), _) => Source::Backup(file),
-        (None, Some(from)) => Source::Survivor(from),
+        (None, Some(directory)) => Source::Survivor(directory),
         (None, None) => unreachable!("one of the two is required"),
     };
-    let Restored { cluster, from: (old, old_revision), revision, longest_leases, leases } =
+    let restored =
         crate::cli::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
+
+    let (old_cluster, old_revision) = &restored.from;
     println!(
-        "{} has the data of cluster {old} at revision {old_revision}; it is server 1 of the new \
-         cluster {cluster}, whose revisions continue from {revision}",
+        "{} has the data of cluster {old_cluster} at revision {old_revision}; it is server 1 of \
+         the new cluster {}, whose revisions continue from {}",
         data.display(),
+        restored.cluster,
+        restored.revision,
     );
-    if from.is_some() {
+    if survivor.is_some() {
         eprintln!(
             "warning: ap starts empty, and cp writes that this survivor had not received are lost. \
              If there are other survivors, restore from each, and keep the one whose data was at \
              the highest revision."
         );
     }
-    let longest = longest_leases
-        .first()
-        .map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
+
+    print_leases_to_wait_for(&restored);
+    print_start_commands(&restored.cluster, &data, &peer);
+    Ok(Exit::Yes)
+}
+
+/// Explains why the new cluster must wait for the old cluster's leases, and lists the longest ones.
+fn print_leases_to_wait_for(restored: &Restored) {
+    let Restored { longest_leases, leases, .. } = restored;
+    let longest_ttl = match longest_leases.first() {
+        Some(lease) => format!(" ({} s in this table)", ttl_seconds(lease)),
+        None => String::new(),
+    };
     println!(
-        "first stop all servers of the old cluster, and wait for the longest TTL of its leases{}: \
-         until then, their holders may still be working",
-        longest.unwrap_or_default()
+        "first stop all servers of the old cluster, and wait for the longest TTL of its \
+         leases{longest_ttl}: until then, their holders may still be working"
     );
     println!(
         "if you start sooner, the new cluster may grant a name while its old holder is still \
          working; you need not wait for a holder that you have stopped"
     );
+
     if !longest_leases.is_empty() {
         println!(
             "the longest leases ({} of {leases}; the old cluster may have granted more since):",
             longest_leases.len()
         );
-        for lease in &longest_leases {
+        for lease in longest_leases {
             println!("  {}", describe_lease(lease));
         }
     }
-    // A node cannot listen on a host name.
-    let port = peer.rsplit(':').next().unwrap_or_default();
-    let listen =
-        peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
+}
+
+fn print_start_commands(cluster: &str, data: &Path, peer: &str) {
+    let listen = match peer.parse::<SocketAddr>() {
+        Ok(address) => address.to_string(),
+        // A server cannot listen on a host name, so suggest all addresses with the same port.
+        Err(_) => format!("0.0.0.0:{}", peer.rsplit(':').next().unwrap_or_default()),
+    };
     println!(
         "then start it with your flags for TLS and access tokens, and: quorate serve --peer \
          {listen} --data {} --cluster-id {cluster}",
@@ -262,19 +317,27 @@ pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     println!(
         "add others, with empty directories: quorate serve --seeds {peer} --cluster-id {cluster} …"
     );
-    Ok(Exit::Yes)
 }
 
 /// Returns one line by which an operator can find the holder of a lease.
 fn describe_lease(lease: &LeaseStatus) -> String {
-    let mut parts = vec![format!("ttl {} s", lease.info.ttl_ms.div_ceil(1_000))];
-    parts.extend(lease.info.credential.iter().map(|credential| format!("credential {credential}")));
-    parts.extend(lease.entries.iter().map(|entry| match &entry.holder {
-        Holder::Owner(name, owner) => format!("name {name} owned by {owner}"),
-        Holder::Member(group, member) => format!("member {member} of {group}"),
-    }));
+    let mut parts = vec![format!("ttl {} s", ttl_seconds(lease))];
+    if let Some(credential) = &lease.info.credential {
+        parts.push(format!("credential {credential}"));
+    }
+    for entry in &lease.entries {
+        parts.push(match &entry.holder {
+            Holder::Owner(name, owner) => format!("name {name} owned by {owner}"),
+            Holder::Member(group, member) => format!("member {member} of {group}"),
+        });
+    }
     if lease.next.is_some() {
         parts.push("and more".to_owned());
     }
     format!("lease {}: {}", lease.info.lease, parts.join(", "))
+}
+
+/// Returns a lease's TTL, rounded up so that the operator never waits too briefly.
+fn ttl_seconds(lease: &LeaseStatus) -> u64 {
+    lease.info.ttl_ms.div_ceil(1_000)
 }

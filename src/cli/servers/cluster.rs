@@ -1,4 +1,7 @@
 //! `quorate cluster`: shows the cluster, changes its members, and upgrades it.
+//!
+//! The subcommands that only read are in [`status`] and [`can_stop`]. This file has the *changes*.
+//! Each change is one request, whose response is printed as a sentence or as JSON.
 
 use std::io::{self, IsTerminal};
 
@@ -15,6 +18,12 @@ use super::{can_stop, status};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect};
 use crate::cli::output::{Format, print_json};
+
+/// The advice for a change that failed because no server reaches a majority.
+const NO_MAJORITY_ADVICE: &str = "start its other servers, or choose a server that reaches them \
+    with --endpoints. If no majority of the servers is left, see `quorate restore --help`";
+/// The expected size of a change's response in JSON.
+const JSON_BYTES: usize = 128;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -33,7 +42,7 @@ enum ClusterCommand {
     /// exit code is 0 only if it may
     CanStop {
         /// The server's node name or id [default: any one server]
-        #[arg(value_name = "SERVER", value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = name_or_id)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,
@@ -42,7 +51,7 @@ enum ClusterCommand {
     #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Promote {
         /// The server's node name or id
-        #[arg(value_name = "SERVER", value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = name_or_id)]
         node: String,
         #[command(flatten)]
         connect: Connect,
@@ -51,7 +60,7 @@ enum ClusterCommand {
     #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Remove {
         /// The server's node name or id
-        #[arg(value_name = "SERVER", value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = name_or_id)]
         node: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -63,7 +72,7 @@ enum ClusterCommand {
     #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Transfer {
         /// The node name or id of the new leader [default: the most suitable server]
-        #[arg(value_name = "SERVER", value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = name_or_id)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,
@@ -93,74 +102,137 @@ fn with_time_for_a_change(timeout: clap::Arg) -> clap::Arg {
     timeout.default_value("15000")
 }
 
-fn node(text: &str) -> Result<String, String> {
-    match text.parse::<NodeId>() {
-        Ok(1..) => Ok(text.to_owned()),
-        _ => node_name(text)
-            .map_err(|_| "expected a node name, or a node id of 1 or more".to_owned()),
+/// Validates a node name or a node id.
+fn name_or_id(text: &str) -> Result<String, String> {
+    if text.parse::<NodeId>().is_ok_and(|id| id >= 1) {
+        return Ok(text.to_owned());
+    }
+    node_name(text).map_err(|_| "expected a node name, or a node id of 1 or more".to_owned())
+}
+
+pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
+    // Without a subcommand, `quorate cluster` shows the status.
+    match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
+        ClusterCommand::Status(StatusArgs { connect }) => status::show(&connect),
+        ClusterCommand::CanStop { node, connect } => can_stop::run(&connect, node.as_deref()),
+        ClusterCommand::Promote { node, connect } => run_change(&connect, async |client| {
+            let id = resolve_id(&client, &node).await?;
+            client.call(Call::promote_node(id)).await
+        }),
+        ClusterCommand::Remove { node, yes, connect } => {
+            let is_confirmed = yes || confirm_removal(&node)?;
+            if !is_confirmed {
+                eprintln!("quorate: nothing was changed");
+                return Ok(Exit::No);
+            }
+
+            run_change(&connect, async |client| {
+                let id = resolve_id(&client, &node).await?;
+                client.call(Call::remove_node(id)).await
+            })
+        }
+        ClusterCommand::Transfer { node, connect } => run_change(&connect, async |client| {
+            let target = match &node {
+                Some(node) => Some(resolve_id(&client, node).await?),
+                None => None,
+            };
+            client.call(Call::transfer_leader(target)).await
+        }),
+        ClusterCommand::Upgrade { connect } => {
+            run_change(&connect, async |client| client.call(Call::upgrade()).await)
+        }
+        ClusterCommand::Snapshot { connect } => {
+            run_change(&connect, async |client| client.call(Call::take_snapshot()).await)
+        }
     }
 }
 
 /// Returns the id of the member that has this name or id.
-async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
+async fn resolve_id(client: &Client, node: &str) -> Result<NodeId, Error> {
     if let Ok(id) = node.parse() {
         return Ok(id);
     }
     let members = client.call(Call::cluster()).await?.nodes;
-    members.iter().find(|member| member.name == node).map(|member| member.id).ok_or_else(|| {
-        let names =
-            members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
-        let detail = format!("there is no server {node}; the members are {names}");
-        Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
-    })
-}
-
-pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
-    match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
-        ClusterCommand::Status(StatusArgs { connect }) => status::show(&connect),
-        ClusterCommand::Promote { node, connect } => change(&connect, async |client| {
-            client.call(Call::promote_node(id_of(&client, &node).await?)).await
-        }),
-        ClusterCommand::Remove { node, yes, .. } if !yes && !is_confirmed(&node)? => {
-            eprintln!("quorate: nothing was changed");
-            Ok(Exit::No)
-        }
-        ClusterCommand::Remove { node, connect, .. } => change(&connect, async |client| {
-            client.call(Call::remove_node(id_of(&client, &node).await?)).await
-        }),
-        ClusterCommand::CanStop { node, connect } => can_stop::run(&connect, node.as_deref()),
-        ClusterCommand::Transfer { node, connect } => change(&connect, async |client| {
-            let to = if let Some(node) = &node { Some(id_of(&client, node).await?) } else { None };
-            client.call(Call::transfer_leader(to)).await
-        }),
-        ClusterCommand::Upgrade { connect } => {
-            change(&connect, async |client| client.call(Call::upgrade()).await)
-        }
-        ClusterCommand::Snapshot { connect } => {
-            change(&connect, async |client| client.call(Call::take_snapshot()).await)
-        }
+    if let Some(member) = members.iter().find(|member| member.name == node) {
+        return Ok(member.id);
     }
+
+    // An unknown name is reported in the same way as an unknown id, which the server rejects.
+    let names = members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
+    let detail = format!("there is no server {node}; the members are {names}");
+    Err(Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail })))
 }
 
 /// Asks the user at the terminal. Scripts have no terminal, and are not asked.
-fn is_confirmed(node: &str) -> io::Result<bool> {
+fn confirm_removal(node: &str) -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(true);
     }
+
     eprint!("Remove server {node} permanently? Its data directory can never be used again. [y/N] ");
     let mut response = String::new();
     io::stdin().read_line(&mut response)?;
     Ok(matches!(response.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
-fn change<T: ChangeResult>(
+/// Connects to the cluster, sends the request of a change, and prints the result.
+fn run_change<T: ChangeResult>(
     connect: &Connect,
-    call: impl AsyncFnOnce(Client) -> Result<T, Error>,
+    request: impl AsyncFnOnce(Client) -> Result<T, Error>,
 ) -> anyhow::Result<Exit> {
     let format = connect.format();
-    connect::run(
-        connect.client().map(|client| async move { Ok(print_change(&call(client).await, format)) }),
+    connect::run(connect.client().map(|client| async move {
+        let result = match request(client).await {
+            Ok(result) => result,
+            Err(error) => return Ok(report_failure(&error, format)),
+        };
+        match format {
+            Format::Text => println!("{}", result.describe()),
+            Format::Json => print_json(&write::bytes(JSON_BYTES, &result)),
+        }
+        Ok(Exit::Yes)
+    }))
+}
+
+/// Prints why a change failed, and returns the exit code.
+fn report_failure(error: &Error, format: Format) -> Exit {
+    let Error::NotApplied(causes) = error else {
+        return connect::report(error);
+    };
+    match causes.first() {
+        Cause::Rejected { code, detail } if is_rejection(*code) => {
+            print_rejection(*code, detail, format);
+            Exit::No
+        }
+        _ => connect::report_with(error, NO_MAJORITY_ADVICE),
+    }
+}
+
+/// Returns whether the code means that the cluster rejected the change itself, as opposed to one
+/// server failing to handle the request.
+fn is_rejection(code: Code) -> bool {
+    matches!(
+        code,
+        Code::NodeUnknown
+            | Code::NodeRemoved
+            | Code::NodeUnfit
+            | Code::NodeBehind
+            | Code::QuorumAtRisk
+            | Code::CannotLead
+            | Code::ChangeUnderWay
     )
+}
+
+fn print_rejection(code: Code, detail: &str, format: Format) {
+    match format {
+        Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
+        Format::Json => {
+            let mut problem = Problem::of(code, Some(FailureOutcome::NotApplied));
+            problem.detail = Some(detail);
+            problem.retryable = code.is_transient();
+            print_json(&write::problem(&problem));
+        }
+    }
 }
 
 /// The result of a cluster change, which is printed as a sentence or as JSON.
@@ -185,12 +257,11 @@ impl ChangeResult for RemovedBody {
 
 impl ChangeResult for UpgradeBody {
     fn describe(&self) -> String {
-        match self.raised {
-            true => format!("the cluster has version {} now", self.cluster_version),
-            false => format!(
-                "the cluster has version {}, and no server supports a newer one",
-                self.cluster_version
-            ),
+        let version = self.cluster_version;
+        if self.raised {
+            format!("the cluster has version {version} now")
+        } else {
+            format!("the cluster has version {version}, and no server supports a newer one")
         }
     }
 }
@@ -208,51 +279,4 @@ impl ChangeResult for SnapshotBody {
             self.node, self.index
         )
     }
-}
-
-fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Exit {
-    let error = match result {
-        Ok(result) => {
-            match format {
-                Format::Text => println!("{}", result.describe()),
-                Format::Json => print_json(&write::bytes(128, result)),
-            }
-            return Exit::Yes;
-        }
-        Err(error) => error,
-    };
-    let without_majority = "start its other servers, or choose a server that reaches them with \
-        --endpoints. If no majority of the servers is left, see `quorate restore --help`";
-    let (code, detail) = match error {
-        Error::NotApplied(causes) => match causes.first() {
-            Cause::Rejected { code, detail } if is_rejection(*code) => (*code, detail),
-            _ => return connect::report_with(error, without_majority),
-        },
-        _ => return connect::report(error),
-    };
-    match format {
-        Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
-        Format::Json => {
-            let mut problem = Problem::of(code, Some(FailureOutcome::NotApplied));
-            problem.detail = Some(detail);
-            problem.retryable = code.is_transient();
-            print_json(&write::problem(&problem));
-        }
-    }
-    Exit::No
-}
-
-/// Returns whether the code means that the cluster rejected the change itself, as opposed to one
-/// server failing to handle the request.
-fn is_rejection(code: Code) -> bool {
-    matches!(
-        code,
-        Code::NodeUnknown
-            | Code::NodeRemoved
-            | Code::NodeUnfit
-            | Code::NodeBehind
-            | Code::QuorumAtRisk
-            | Code::CannotLead
-            | Code::ChangeUnderWay
-    )
 }

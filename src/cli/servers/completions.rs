@@ -32,8 +32,9 @@ fn with_hint(arg: Arg) -> Arg {
     if is_described || !arg.get_action().takes_values() {
         return arg;
     }
+
     match arg.get_long() {
-        // A command often begins with a file name.
+        // Positional arguments and commands keep the completion of file names.
         None | Some("check-command") => arg,
         Some(flag) => match values_of(flag) {
             Some(values) => arg.value_parser(PossibleValuesParser::new(values)),
@@ -42,10 +43,14 @@ fn with_hint(arg: Arg) -> Arg {
     }
 }
 
+/// Returns the values to offer for a flag, if it has a list of them.
 fn values_of(flag: &str) -> Option<Vec<&'static str>> {
     #[cfg(feature = "referee")]
     if let Some(values) = crate::cli::referee::values_of(flag) {
         return Some(values);
     }
-    matches!(flag, "mode" | "service-mode").then(|| vec![Mode::Cp.as_str(), Mode::Ap.as_str()])
+    match flag {
+        "mode" | "service-mode" => Some(vec![Mode::Cp.as_str(), Mode::Ap.as_str()]),
+        _ => None,
+    }
 }

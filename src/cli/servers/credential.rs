@@ -1,4 +1,7 @@
 //! `quorate credential`: creates access tokens.
+//!
+//! A *credential* is a named set of permissions with its access token. The command contacts no
+//! server: the operator adds the printed line to the servers' `--credentials` file.
 
 use clap::Subcommand;
 use quorate_api::{CredentialName, Name};
@@ -61,14 +64,15 @@ pub(crate) fn run(command: CredentialCommand) -> Exit {
              --write or --admin"
         );
     }
-    let minted = create_credential(&rights);
+
+    let created = create_credential(&rights);
     if json {
-        println!("{}", json!({ "token": minted.token, "line": minted.line }));
+        println!("{}", json!({ "token": created.token, "line": created.line }));
         return Exit::Yes;
     }
     eprintln!(
         "The access token, which is shown only once, and the line for the --credentials file:"
     );
-    println!("{}\n{}", minted.token, minted.line);
+    println!("{}\n{}", created.token, created.line);
     Exit::Yes
 }

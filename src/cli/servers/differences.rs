@@ -1,4 +1,5 @@
-//! Finds the settings in which the servers of one cluster differ.
+//! Finds the settings in which the servers of one cluster differ. Each server has its own flags, so
+//! an operator can change a setting on some servers and forget the others.
 
 use std::collections::BTreeMap;
 
@@ -12,55 +13,81 @@ pub(crate) struct Difference {
     pub is_harmful: bool,
 }
 
-/// Compares the servers.
+/// Compares the default modes, the credentials and the memory budgets of the servers.
 pub(crate) fn find(statuses: &[ClusterStatus]) -> Vec<Difference> {
-    let modes =
-        compare(statuses, |status| Some(status.settings.as_ref()?.default_mode.to_string()));
-    let modes = modes.map(|list| Difference {
-        text: format!(
+    let mut differences = Vec::new();
+
+    if let Some(list) = list_if_different(statuses, default_mode) {
+        let text = format!(
             "the servers have different default modes ({list}), so a request without a mode can \
              get the same name in both registries: give all servers the same --mode"
-        ),
-        is_harmful: true,
-    });
+        );
+        differences.push(Difference { text, is_harmful: true });
+    }
 
-    // The key of a digest comes from the first member, so only those digests are comparable.
-    let first_member = |status: &ClusterStatus| status.nodes.first().map(|member| member.id);
-    let credentials = compare(statuses, |status| match &status.settings.as_ref()?.credentials {
-        Some(_) if first_member(status) != first_member(&statuses[0]) => None,
-        Some(digest) => Some(format!("digest {digest}")),
-        None => Some("none".to_owned()),
-    });
-    let credentials = credentials.map(|list| Difference {
-        text: format!(
+    if let Some(list) = list_if_different(statuses, |status| credentials(status, &statuses[0])) {
+        let text = format!(
             "the servers have different credentials ({list}), so some reject a client that others \
              accept: give all servers the same --credentials file"
-        ),
-        is_harmful: true,
-    });
+        );
+        differences.push(Difference { text, is_harmful: true });
+    }
 
-    let budget = |status: &ClusterStatus| Some(format!("{} MiB", status.memory.budget_bytes >> 20));
-    let budgets = compare(statuses, budget).map(|list| Difference {
-        text: format!(
+    if let Some(list) = list_if_different(statuses, memory_budget) {
+        let text = format!(
             "the servers have different memory budgets ({list}), and the smallest one limits both \
              registries: give all servers the same --memory"
-        ),
-        is_harmful: false,
-    });
-    [modes, credentials, budgets].into_iter().flatten().collect()
+        );
+        differences.push(Difference { text, is_harmful: false });
+    }
+    differences
 }
 
-/// Lists the servers by their value of a setting, if there are several values.
-fn compare(
+/// Lists the servers by their value of a setting, as in "ap on node-3; cp on node-1, node-2".
+/// Returns `None` if they all agree. A server for which `setting` returns `None` is left out.
+fn list_if_different(
     statuses: &[ClusterStatus],
-    value: impl Fn(&ClusterStatus) -> Option<String>,
+    setting: impl Fn(&ClusterStatus) -> Option<String>,
 ) -> Option<String> {
-    let mut servers = BTreeMap::<String, Vec<&str>>::new();
+    let mut names_by_value = BTreeMap::<String, Vec<&str>>::new();
     for status in statuses {
-        if let Some((value, own)) = value(status).zip(status.member(status.node)) {
-            servers.entry(value).or_default().push(&own.name);
+        if let Some(value) = setting(status)
+            && let Some(server) = status.member(status.node)
+        {
+            names_by_value.entry(value).or_default().push(&server.name);
         }
     }
-    let groups = servers.iter().map(|(value, names)| format!("{value} on {}", names.join(", ")));
-    (servers.len() > 1).then(|| Vec::from_iter(groups).join("; "))
+    if names_by_value.len() <= 1 {
+        return None;
+    }
+
+    let groups =
+        names_by_value.iter().map(|(value, names)| format!("{value} on {}", names.join(", ")));
+    Some(groups.collect::<Vec<_>>().join("; "))
+}
+
+fn default_mode(status: &ClusterStatus) -> Option<String> {
+    let settings = status.settings.as_ref()?;
+    Some(settings.default_mode.to_string())
+}
+
+/// Describes a server's credentials by their digest, if that is comparable with the digest of the
+/// `reference` server.
+fn credentials(status: &ClusterStatus, reference: &ClusterStatus) -> Option<String> {
+    let settings = status.settings.as_ref()?;
+    let Some(digest) = &settings.credentials else {
+        return Some("none".to_owned());
+    };
+
+    // The digest is keyed with a secret of the first member. Servers that disagree about who that
+    // is have different digests even for the same credentials.
+    let first_member = |status: &ClusterStatus| status.nodes.first().map(|member| member.id);
+    if first_member(status) != first_member(reference) {
+        return None;
+    }
+    Some(format!("digest {digest}"))
+}
+
+fn memory_budget(status: &ClusterStatus) -> Option<String> {
+    Some(format!("{} MiB", status.memory.budget_bytes >> 20))
 }

@@ -1,11 +1,17 @@
-//! `quorate health`: checks the node on this machine, using the node's own configuration.
+//! `quorate health`: checks the server on this machine.
+//!
+//! A server is *alive* if it responds at all (`/livez`), and *ready* if it can serve requests
+//! (`/readyz`). The command reads the same environment variables as `quorate serve`, so a
+//! container's health check needs no configuration of its own. A server and an agent also use these
+//! checks on themselves, for their reports to [systemd](super::systemd).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
 use clap::Args;
-use quorate_api::{Mode, ProblemBody, ReadyBody};
+use quorate_api::{Mode, NodeId, ProblemBody, ReadyBody};
 use quorate_client::{Access, Cause, ServerClient, TlsIdentity};
 use quorate_server::{ServeArgs, number};
 use tokio::time::sleep;
@@ -16,7 +22,11 @@ use crate::cli::connect::{self, UsageError};
 use crate::cli::local_cluster::control::{HTTP_PORT, first_port};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that the server may spend on a readiness check, a little less than we wait for it.
+const READY_TIMEOUT_MS: u64 = 1_500;
 const POLL_PERIOD: Duration = Duration::from_millis(200);
+/// The node id that a server reports until it has joined a cluster.
+const UNASSIGNED_ID: NodeId = 0;
 
 #[derive(Args, Debug)]
 pub(crate) struct HealthArgs {
@@ -49,17 +59,18 @@ pub(crate) struct HealthArgs {
     tls_client_ca: Option<PathBuf>,
 }
 
+/// Repeats the check until it passes or `--wait` expires.
 pub(crate) fn run(args: HealthArgs) -> anyhow::Result<Exit> {
-    connect::run(args.caller().map(|caller| async move {
+    connect::run(args.client().map(|client| async move {
         let deadline = Instant::now() + Duration::from_secs(args.wait);
         loop {
-            match args.ask(&caller).await {
-                Ok(health) => {
-                    println!("{health}");
+            match args.check(&client).await {
+                Ok(message) => {
+                    println!("{message}");
                     return Ok(Exit::Yes);
                 }
-                Err(error) if Instant::now() >= deadline => {
-                    eprintln!("quorate: {error}");
+                Err(reason) if Instant::now() >= deadline => {
+                    eprintln!("quorate: {reason}");
                     return Ok(Exit::No);
                 }
                 Err(_) => sleep(POLL_PERIOD).await,
@@ -85,82 +96,107 @@ impl HealthArgs {
     /// Returns what a node that has not started yet is waiting for.
     pub async fn waiting_reason(&self) -> String {
         const STARTING: &str = "this server is starting; its log says what it is waiting for";
+
         // The node may not accept its own certificate from a client.
-        let (None, Ok(caller)) = (&self.tls_client_ca, self.caller()) else {
+        if self.tls_client_ca.is_some() {
+            return STARTING.to_owned();
+        }
+        let Ok(client) = self.client() else {
             return STARTING.to_owned();
         };
-        // A successful response can only come from another process that holds the port.
-        self.ask(&caller).await.err().unwrap_or_else(|| STARTING.to_owned())
+
+        match self.check(&client).await {
+            Err(reason) => reason,
+            // A successful response can only come from another process that holds the port.
+            Ok(_) => STARTING.to_owned(),
+        }
     }
 
-    fn caller(&self) -> Result<ServerClient, UsageError> {
-        let read = |file: &Option<PathBuf>| file.as_deref().map(connect::read).transpose();
-        let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
-        let (certificate, key) = match &self.tls_client_ca {
-            Some(_) => (read(&self.tls_cert)?, read(&self.tls_key)?),
-            None => (None, None),
+    /// Creates a client for the server. The client accepts any certificate, because the server's
+    /// certificate is rarely issued for a local address, and the check sends no secret.
+    fn client(&self) -> Result<ServerClient, UsageError> {
+        let mut certificate = None;
+        let mut key = None;
+        if self.tls_client_ca.is_some() {
+            certificate = self.tls_cert.as_deref().map(connect::read).transpose()?;
+            key = self.tls_key.as_deref().map(connect::read).transpose()?;
+        }
+        let identity = match (&certificate, &key) {
+            (Some(certificate), Some(key)) => Some(TlsIdentity { certificate, key }),
+            _ => None,
         };
-        let identity = certificate.as_ref().zip(key.as_ref());
-        let identity = identity.map(|(certificate, key)| TlsIdentity { certificate, key });
         let access = Access::default().any_server(identity)?;
-        Ok(ServerClient::with_access(&format!("{scheme}://{}", reachable(self.http)), &access)?)
+
+        let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
+        let url = format!("{scheme}://{}", local_address(self.http));
+        Ok(ServerClient::with_access(&url, &access)?)
     }
 
-    /// Returns a line about the node. An error says why the node is not healthy.
-    async fn ask(&self, caller: &ServerClient) -> Result<String, String> {
-        let path = match (self.ready, self.mode) {
-            (false, _) => "/livez".to_owned(),
-            (true, None) => "/readyz?timeout_ms=1500".to_owned(),
-            (true, Some(mode)) => format!("/readyz?timeout_ms=1500&mode={mode}"),
-        };
-        let at = reachable(self.http);
-        let (status, body) = match caller.get(&path, RESPONSE_TIMEOUT).await {
+    /// Checks the server once. Returns a line about a healthy server, or else the reason why the
+    /// server is not healthy.
+    async fn check(&self, client: &ServerClient) -> Result<String, String> {
+        let server = format!("the server at {}", local_address(self.http));
+        let (status, body) = match client.get(&self.path(), RESPONSE_TIMEOUT).await {
             Ok(response) => response,
-            // The node rejected the certificate during the TLS handshake, so it is alive.
+            // The server rejected the certificate during the TLS handshake, so it is alive.
             Err(Cause::Lost(_)) if self.tls_client_ca.is_some() && !self.ready => {
                 return Ok(format!(
-                    "the server at {at} is alive; it does not accept its own certificate as a \
-                     client certificate"
+                    "{server} is alive; it does not accept its own certificate as a client \
+                     certificate"
                 ));
             }
-            Err(error) => return Err(format!("the server at {at} does not respond: {error}")),
+            Err(error) => return Err(format!("{server} does not respond: {error}")),
         };
-        let foreign = |_| {
-            format!(
-                "the server at {at} responds with status {status}, but it is not a Quorate server"
-            )
-        };
-        if status == 200 {
-            let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
-            if node == 0 {
-                return Ok(format!(
-                    "the server at {at} is alive, but has not joined a cluster yet"
-                ));
-            }
-            return Ok(match (self.ready, self.mode) {
-                (false, _) => format!("server {node} is alive"),
-                (true, None) => format!("server {node} is ready"),
-                (true, Some(mode)) => format!("server {node} is ready in {mode}"),
-            });
+
+        // A body that cannot be parsed means that another program holds the port.
+        let not_quorate =
+            format!("{server} responds with status {status}, but it is not a Quorate server");
+        if status != StatusCode::OK.as_u16() {
+            let Ok(ProblemBody { title, detail, .. }) = serde_json::from_slice(&body) else {
+                return Err(not_quorate);
+            };
+            let reason = format!("{title} {}", detail.unwrap_or_default());
+            return Err(format!("{server} is not ready: {}", reason.trim()));
         }
-        let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
-        let reason = [title, detail.unwrap_or_default()].join(" ");
-        Err(format!("the server at {at} is not ready: {}", reason.trim()))
+        let Ok(ReadyBody { node, .. }) = serde_json::from_slice(&body) else {
+            return Err(not_quorate);
+        };
+
+        if node == UNASSIGNED_ID {
+            return Ok(format!("{server} is alive, but has not joined a cluster yet"));
+        }
+        Ok(match self.mode {
+            _ if !self.ready => format!("server {node} is alive"),
+            None => format!("server {node} is ready"),
+            Some(mode) => format!("server {node} is ready in {mode}"),
+        })
+    }
+
+    /// Returns the path and query of the request.
+    fn path(&self) -> String {
+        if !self.ready {
+            return "/livez".to_owned();
+        }
+        match self.mode {
+            None => format!("/readyz?timeout_ms={READY_TIMEOUT_MS}"),
+            Some(mode) => format!("/readyz?timeout_ms={READY_TIMEOUT_MS}&mode={mode}"),
+        }
     }
 }
 
 /// Checks whether the agent with this HTTP address has read its catalog from the servers.
 pub(crate) async fn agent_readiness(http: Option<SocketAddr>) -> Readiness {
-    let Some(Ok(caller)) = http.map(|at| ServerClient::new(&format!("http://{}", reachable(at))))
-    else {
-        return Readiness::Unknown("the agent has no HTTP port");
+    const NO_PORT: Readiness = Readiness::Unknown("the agent has no HTTP port");
+    let Some(address) = http else { return NO_PORT };
+    let Ok(client) = ServerClient::new(&format!("http://{}", local_address(address))) else {
+        return NO_PORT;
     };
-    match caller.status("/readyz", RESPONSE_TIMEOUT).await {
-        Ok(200) => Readiness::Ready,
-        _ => Readiness::NotReady(
-            "the agent has not read the catalog from a server; its log says why".to_owned(),
-        ),
+
+    if client.status("/readyz", RESPONSE_TIMEOUT).await == Ok(StatusCode::OK.as_u16()) {
+        return Readiness::Ready;
     }
+    let reason = "the agent has not read the catalog from a server; its log says why";
+    Readiness::NotReady(reason.to_owned())
 }
 
 fn default_address() -> SocketAddr {
@@ -168,10 +204,10 @@ fn default_address() -> SocketAddr {
 }
 
 /// Returns the address at which this machine reaches a listener, which may listen on all addresses.
-fn reachable(at: SocketAddr) -> SocketAddr {
-    match at.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, at.port()).into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, at.port()).into(),
-        IpAddr::V4(_) | IpAddr::V6(_) => at,
+fn local_address(listener: SocketAddr) -> SocketAddr {
+    match listener.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, listener.port()).into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, listener.port()).into(),
+        IpAddr::V4(_) | IpAddr::V6(_) => listener,
     }
 }

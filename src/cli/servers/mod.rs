@@ -2,15 +2,15 @@
 //!
 //! - [`serve`]: one server
 //! - [`agent`]: DNS and Consul's API for the programs of one machine
-//! - [`systemd`]: what a server or an agent reports to its service manager
+//! - [`systemd`]: the reports of a server or an agent to its service manager
 //! - [`process_limits`]: the check that they have enough threads, files and memory to start
-//! - [`health`]: whether a server is alive, or ready
+//! - [`health`]: the check that a server is alive, or ready
 //! - [`cluster`]: changes to the cluster's members, leader and version
 //! - [`status`]: the cluster's status
 //! - [`survey`]: the check that all endpoints belong to one cluster
 //! - [`differences`]: the settings in which servers differ
 //! - [`can_stop`]: the check that a server may be taken down
-//! - [`tenants`]: who uses the registries, and revoking the leases of a credential
+//! - [`tenants`]: the usage of the registries, and revoking the leases of a credential
 //! - [`backup`]: backup and restore
 //! - [`credential`]: creates access tokens
 //! - [`completions`]: the completion scripts for shells

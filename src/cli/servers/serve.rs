@@ -1,14 +1,28 @@
 //! `quorate serve`: runs one node.
+//!
+//! The node itself is the crate `quorate_server`. This file takes it through the life of a process:
+//!
+//! 1. Start: read the data directory, and find or bootstrap the cluster.
+//! 2. Serve, until the process is asked to stop or the node is removed from its cluster.
+//! 3. Drain, unless the node was removed: keep serving while load balancers move clients away.
+//! 4. Stop.
+//!
+//! Under [systemd](super::systemd), the process also reports its start and its stop.
 
 #![allow(unsafe_code)]
 #![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::convert::Infallible;
+use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
 use quorate_server::{
     Config, Env, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic,
 };
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::health::HealthArgs;
 use super::systemd::{self, Readiness, SystemdArgs};
@@ -27,15 +41,6 @@ pub(crate) struct ServeCommand {
 #[error("{0}")]
 struct RemovedError(String);
 
-/// Ignores two signals that would kill this process in silence. A node that has files to reload
-/// handles SIGHUP later, and without SIGXFSZ, a write beyond `ulimit -f` returns an error.
-pub(crate) fn ignore_signals() {
-    for signal in [libc::SIGHUP, libc::SIGXFSZ] {
-        // SAFETY: no handler is installed.
-        unsafe { libc::signal(signal, libc::SIG_IGN) };
-    }
-}
-
 /// Runs a node until SIGINT or SIGTERM, or until it is removed from its cluster.
 pub(crate) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     let ready_timeout = command.systemd.ready_timeout();
@@ -47,118 +52,151 @@ pub(crate) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         Ok(config) => config,
         Err(reason) => return Ok(crate::cli::usage(&reason.to_string())),
     };
+
     end_process_on_panic();
     raise_descriptor_limit();
     crate::cli::keep_files_private();
     let runtime = crate::cli::runtime()?;
-    let done = runtime.block_on(async {
-        let exit_with_stdin = config.exit_with_stdin;
-        let drain = config.drain;
-        for warning in config.warnings() {
-            match log_format {
-                LogFormat::Text => STDERR.line(&format!("warning: {warning}")),
-                LogFormat::Json => tracing::warn!(target: logging::CONFIGURATION, "{warning}"),
-            }
-        }
-        // Reading the data and finding the cluster get their own, longer timeout, because a node
-        // that replaces its former self waits for 10 s.
-        let reporting = async {
-            let check = async || Readiness::NotReady(health.waiting_reason().await);
-            systemd::report_start(2 * ready_timeout, check).await;
-            std::future::pending().await
-        };
-        // This may take a long time, because a cluster bootstraps only after all its nodes have
-        // started.
-        let node = tokio::select! {
-            biased;
-            node = RunningNode::start(config, Env::system()) => match node {
-                Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
-                node => node?,
-            },
-            () = stop_signal() => return Ok(Exit::Yes),
-            () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
-            never = reporting => never,
-        };
-        if cfg!(debug_assertions) {
-            tracing::warn!(
-                target: "quorate::debug_build",
-                "this is a debug build, which is many times slower than a release build: build \
-                 with --release for production or benchmarks"
-            );
-        }
-        STDOUT.line(&node.greeting());
-        let joining = async {
-            STDOUT.line(&node.joined().await);
-            std::future::pending().await
-        };
-        let reporting = async {
-            let check = async || {
-                node.check_ready().await.map_or_else(Readiness::NotReady, |()| Readiness::Ready)
-            };
-            systemd::report_start(ready_timeout, check).await;
-            std::future::pending().await
-        };
-        let failed = tokio::select! {
-            () = stop_signal() => None,
-            () = stdin_ended(), if exit_with_stdin => None,
-            reason = node.removed() => Some(anyhow::Error::from(RemovedError(reason))),
-            never = joining => never,
-            never = reporting => never,
-        };
-        if failed.is_none() {
-            systemd::report_stop(drain);
-            // A second signal skips the drain.
-            tokio::select! {
-                () = node.drain(drain) => {}
-                () = stop_signal() => {}
-            }
-        }
-        node.stop().await;
-        match failed {
-            None => Ok(Exit::Yes),
-            Some(reason) => Err(reason),
-        }
-    });
-    let done = match done {
+    log_warnings(&config, log_format);
+
+    let result = match runtime.block_on(run_node(config, &health, ready_timeout)) {
+        Ok(()) => Ok(Exit::Yes),
         Err(error) if error.is::<RemovedError>() => {
             STDERR.line(&format!("quorate: {error}"));
+            // Some supervisors restart a process whatever its exit code, so the process can idle.
             if idle_when_removed {
                 systemd::report_failed_start();
                 runtime.block_on(stop_signal());
             }
             Ok(Exit::Removed)
         }
-        other => other,
+        Err(error) => Err(error),
     };
-    // Otherwise the runtime would wait for the thread that still reads standard input.
+
+    // Dropping the runtime would wait for the thread that still reads standard input.
     runtime.shutdown_background();
-    done
+    result
+}
+
+fn log_warnings(config: &Config, log_format: LogFormat) {
+    for warning in config.warnings() {
+        match log_format {
+            LogFormat::Text => STDERR.line(&format!("warning: {warning}")),
+            LogFormat::Json => tracing::warn!(target: logging::CONFIGURATION, "{warning}"),
+        }
+    }
+}
+
+/// Takes a node from its start to its stop. Fails with [`RemovedError`] if the node was removed.
+async fn run_node(
+    config: Config,
+    health: &HealthArgs,
+    ready_timeout: Duration,
+) -> anyhow::Result<()> {
+    let exit_with_stdin = config.exit_with_stdin;
+    let drain_time = config.drain;
+
+    let Some(node) = start_node(config, health, ready_timeout).await? else {
+        return Ok(());
+    };
+    if cfg!(debug_assertions) {
+        tracing::warn!(
+            target: "quorate::debug_build",
+            "this is a debug build, which is many times slower than a release build: build with \
+             --release for production or benchmarks"
+        );
+    }
+    STDOUT.line(&node.greeting());
+
+    // The node serves in its own tasks. The last two branches only report on it.
+    let check_readiness = async || match node.check_ready().await {
+        Ok(()) => Readiness::Ready,
+        Err(reason) => Readiness::NotReady(reason),
+    };
+    let removal = tokio::select! {
+        () = stop_signal() => None,
+        () = stdin_ended(), if exit_with_stdin => None,
+        reason = node.removed() => Some(RemovedError(reason)),
+        never = announce_join(&node) => match never {},
+        never = systemd::report_start(ready_timeout, check_readiness) => match never {},
+    };
+    if let Some(error) = removal {
+        node.stop().await;
+        bail!(error);
+    }
+
+    // A second signal skips the drain.
+    systemd::report_stop(drain_time);
+    tokio::select! {
+        () = node.drain(drain_time) => {}
+        () = stop_signal() => {}
+    }
+    node.stop().await;
+    Ok(())
+}
+
+/// Starts a node. This may take a long time, because a cluster bootstraps only after all its nodes
+/// have started. Returns `None` if the process is asked to stop meanwhile.
+async fn start_node(
+    config: Config,
+    health: &HealthArgs,
+    ready_timeout: Duration,
+) -> anyhow::Result<Option<RunningNode>> {
+    let exit_with_stdin = config.exit_with_stdin;
+
+    // Reading the data and finding the cluster get their own, longer timeout, because a node that
+    // replaces its former self waits for 10 s.
+    let start_timeout = 2 * ready_timeout;
+    let check_readiness = async || Readiness::NotReady(health.waiting_reason().await);
+    let started = tokio::select! {
+        biased;
+        started = RunningNode::start(config, Env::system()) => started,
+        () = stop_signal() => return Ok(None),
+        () = stdin_ended(), if exit_with_stdin => return Ok(None),
+        never = systemd::report_start(start_timeout, check_readiness) => match never {},
+    };
+
+    match started {
+        Ok(node) => Ok(Some(node)),
+        Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Prints a line when a new node has finished joining its cluster.
+async fn announce_join(node: &RunningNode) -> Infallible {
+    STDOUT.line(&node.joined().await);
+    std::future::pending().await
+}
+
+/// Ignores two signals that would kill this process in silence. A node that has files to reload
+/// handles SIGHUP later, and without SIGXFSZ, a write beyond `ulimit -f` returns an error.
+pub(crate) fn ignore_signals() {
+    for signal in [libc::SIGHUP, libc::SIGXFSZ] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
 }
 
 /// Raises the soft limit of open files to the hard limit. The soft limit is often 1,024, and a node
 /// can have more connections than that.
 pub(crate) fn raise_descriptor_limit() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    if let Err(e) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!("cannot raise the limit of open files: {e}");
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!("cannot raise the limit of open files: {error}");
     }
 }
 
-/// Waits for SIGINT or SIGTERM.
+/// Waits for SIGINT or SIGTERM. The handlers are installed when the future is first polled.
 pub(crate) async fn stop_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    match signal(SignalKind::terminate()) {
-        Ok(mut terminate) => {
-            tokio::select! {
-                _ = tokio::signal::ctrl_c() => {}
-                _ = terminate.recv() => {}
-            }
-        }
-        Err(_) => {
-            let _ = tokio::signal::ctrl_c().await;
-        }
+    let Ok(mut terminate) = signal(SignalKind::terminate()) else {
+        let _ = tokio::signal::ctrl_c().await;
+        return;
+    };
+    tokio::select! {
+        _ = tokio::signal::ctrl_c() => {}
+        _ = terminate.recv() => {}
     }
 }
 
@@ -167,5 +205,5 @@ pub(crate) async fn stop_signal() {
 async fn stdin_ended() {
     let mut stdin = tokio::io::stdin();
     let mut ignored = [0; 64];
-    while matches!(stdin.read(&mut ignored).await, Ok(1..)) {}
+    while stdin.read(&mut ignored).await.is_ok_and(|bytes| bytes > 0) {}
 }

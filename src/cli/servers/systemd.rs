@@ -1,4 +1,5 @@
-//! What a server or an agent reports to systemd, by the protocol of sd_notify(3).
+//! Reports the state of a server or an agent to systemd, by the protocol of sd_notify(3): each
+//! report is a datagram of `KEY=value` lines, and `READY=1` completes the start.
 //!
 //! `systemctl restart` has to fail if the process does not become ready, because a rolling restart
 //! would otherwise go on to the next machine. But systemd kills a service whose start fails, and a
@@ -8,6 +9,7 @@
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
+use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -20,8 +22,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::local_cluster::control::PORT_VARIABLE;
 
+/// The variable in which systemd passes the address for reports.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 const POLL_PERIOD: Duration = Duration::from_millis(250);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of the reason in a report, in characters.
+const REASON_CHARS_MAX: usize = 900;
 /// The time that a server gets to shut down after it has drained.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -61,33 +67,45 @@ pub(crate) fn is_supervised() -> bool {
 
 /// Repeats a readiness check until it passes, and reports the results. The start is complete when
 /// the check passes or the timeout expires. Does nothing without a service manager.
-pub(crate) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Readiness) {
-    if !is_supervised() {
-        return;
+///
+/// This never returns, so that it can run beside the service as a branch of `select!`.
+pub(crate) async fn report_start(
+    timeout: Duration,
+    check: impl AsyncFn() -> Readiness,
+) -> Infallible {
+    if is_supervised() {
+        report_until_ready(timeout, check).await;
     }
+    std::future::pending().await
+}
+
+async fn report_until_ready(timeout: Duration, check: impl AsyncFn() -> Readiness) {
     let deadline = Instant::now() + timeout;
-    let mut has_failed = false;
+    let mut has_reported_failure = false;
     loop {
-        let readiness = check().await;
-        let is_late = Instant::now() >= deadline;
-        match readiness {
-            Readiness::Ready => return notify("STATUS=Started successfully\nERRNO=0\nREADY=1"),
+        let reason = match check().await {
+            Readiness::Ready => {
+                notify("STATUS=Started successfully\nERRNO=0\nREADY=1");
+                return;
+            }
             Readiness::Unknown(reason) => {
                 tracing::warn!("systemctl cannot wait for readiness, because {reason}");
-                return notify(&format!(
-                    "STATUS=Readiness is unknown, because {reason}\nERRNO=0\nREADY=1"
-                ));
+                notify(&format!("STATUS=Readiness is unknown, because {reason}\nERRNO=0\nREADY=1"));
+                return;
             }
-            Readiness::NotReady(reason) => {
-                // The reason may quote a peer, and each line of a report is an instruction.
-                let reason = reason.replace(char::is_control, " ");
-                notify(&format!("STATUS=Not ready: {reason:.900}"));
-                if is_late && !has_failed {
-                    has_failed = true;
-                    tracing::warn!("not ready after {timeout:?}, but still running: {reason}");
-                    report_failed_start();
-                }
-            }
+            Readiness::NotReady(reason) => reason,
+        };
+        let is_late = Instant::now() >= deadline;
+
+        // The reason may quote a peer, and each line of a report is an instruction.
+        let reason = reason.replace(char::is_control, " ");
+        notify(&format!("STATUS=Not ready: {reason:.REASON_CHARS_MAX$}"));
+
+        // The checks continue after a failed start, so that `systemctl status` stays up to date.
+        if is_late && !has_reported_failure {
+            has_reported_failure = true;
+            tracing::warn!("not ready after {timeout:?}, but still running: {reason}");
+            report_failed_start();
         }
         sleep(POLL_PERIOD).await;
     }
@@ -109,13 +127,13 @@ pub(crate) fn report_stop(drain: Duration) {
 ///
 /// A variable of another command is only a warning, because a shell may read the same file.
 pub(crate) fn check_variables(program: &clap::Command, command: &str) -> Result<(), String> {
+    let advice = format!("correct or remove it (`quorate {command} --help` lists the settings)");
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     for name in names.filter(|name| name.starts_with("QUORATE_")) {
-        if program.find_subcommand(command).is_some_and(|command| reads_variable(command, &name)) {
+        if program.find_subcommand(command).is_some_and(|own| reads_variable(own, &name)) {
             continue;
         }
-        let advice =
-            format!("correct or remove it (`quorate {command} --help` lists the settings)");
+
         // On a server, a variable for a client's access token is most likely a typo for
         // `QUORATE_CREDENTIALS`.
         let is_likely_typo =
@@ -136,10 +154,12 @@ fn reads_variable(command: &clap::Command, name: &str) -> bool {
     } else {
         name
     };
+
     command.get_arguments().any(|argument| argument.get_env() == Some(OsStr::new(declared)))
-        || command.get_subcommands().any(|command| reads_variable(command, name))
+        || command.get_subcommands().any(|subcommand| reads_variable(subcommand, name))
 }
 
+/// Sends a report, if there is a service manager. A failure is only logged.
 fn notify(report: &str) {
     if let Some(socket) = env::var_os(SOCKET_VARIABLE)
         && let Err(error) = send(&socket, report)
@@ -150,14 +170,17 @@ fn notify(report: &str) {
 
 fn send(path: &OsStr, report: &str) -> io::Result<()> {
     let address = match path.as_bytes() {
+        // A leading `@` stands for an abstract socket, which has no file.
         #[cfg(target_os = "linux")]
         [b'@', name @ ..] => {
             <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
         }
         _ => SocketAddr::from_pathname(path)?,
     };
+
     let socket = UnixDatagram::unbound()?;
     // A service manager that does not read must not keep this process from handling signals.
-    socket.set_write_timeout(Some(Duration::from_secs(5)))?;
-    socket.send_to_addr(report.as_bytes(), &address).map(drop)
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    socket.send_to_addr(report.as_bytes(), &address)?;
+    Ok(())
 }

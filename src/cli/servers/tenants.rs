@@ -1,4 +1,9 @@
 //! `quorate usage` and `quorate lease revoke-all`: finding a tenant that leaks, and cleaning up.
+//!
+//! A *tenant* is an application that shares the cluster with others, and is recognised by its
+//! credential or by the prefix of its names. If one tenant leaks entries, the registry fills up for
+//! all. `usage` shows who uses the space, and `revoke-all` revokes every lease of one credential,
+//! which deletes the entries of those leases.
 
 use std::time::Duration;
 
@@ -7,14 +12,17 @@ use quorate_api::{CredentialName, Mode, RegistryUsage, UsageBody, without_reserv
 use quorate_client::{Call, Client};
 use quorate_server::number;
 
-use super::status::size;
+use super::status::format_size;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError, report};
 use crate::cli::output::{plural, print_json, table};
 
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
+/// The label of the clients that have no credential.
 const ANONYMOUS: &str = "(anonymous)";
+/// The expected size of a usage report in JSON.
+const JSON_BYTES: usize = 1_024;
 
 // Both commands work through many entries, so they have the longest timeout by default.
 #[derive(Args, Debug)]
@@ -33,6 +41,7 @@ struct SlowRequests {
 
 impl SlowRequests {
     fn client(&self) -> Result<Client, UsageError> {
+        // The mode does not matter: each request covers both registries, or names its own.
         self.servers.client(Mode::Ap, Duration::from_millis(self.timeout_ms))
     }
 }
@@ -58,10 +67,11 @@ pub(crate) struct RevokeAllArgs {
     servers: SlowRequests,
 }
 
+/// Runs `quorate usage`.
 pub(crate) fn show_usage(args: UsageArgs) -> anyhow::Result<Exit> {
     connect::run(args.servers.client().map(|client| async move {
         match client.call(Call::usage()).await {
-            Ok(usage) if args.json => print_json(&write::bytes(1_024, &usage)),
+            Ok(usage) if args.json => print_json(&write::bytes(JSON_BYTES, &usage)),
             Ok(usage) => print_usage(&usage),
             Err(error) => return Ok(report(&error)),
         }
@@ -69,32 +79,21 @@ pub(crate) fn show_usage(args: UsageArgs) -> anyhow::Result<Exit> {
     }))
 }
 
+/// Prints the usage as a series of headings and tables, with blank lines between them.
 fn print_usage(usage: &UsageBody) {
-    let mut is_full = false;
     let mut sections = Vec::new();
-    for (mode, registry) in [(Mode::Cp, usage.cp.as_ref()), (Mode::Ap, Some(&usage.ap))] {
-        let Some(registry) = registry else {
-            sections.push(format!("{mode}: not started on this server"));
-            continue;
-        };
-        is_full |= registry.used_bytes >= without_reserve(registry.limit_bytes);
-        sections.extend(describe_registry(mode, registry));
+    match &usage.cp {
+        Some(cp) => sections.extend(describe_registry(Mode::Cp, cp)),
+        None => sections.push(format!("{}: not started on this server", Mode::Cp)),
     }
+    sections.extend(describe_registry(Mode::Ap, &usage.ap));
 
-    let clients = usage.connections.iter().map(|used| {
-        let name = used.credential.as_deref().unwrap_or(ANONYMOUS);
-        vec![
-            name.to_owned(),
-            used.connections.to_string(),
-            used.streams.to_string(),
-            size(used.bytes),
-        ]
-    });
     sections.push(
         "clients of the server that has responded (choose another with --endpoints):".to_owned(),
     );
-    sections.push(table(&["credential", "connections", "streams", "size"], clients));
-    if is_full {
+    sections.push(table_of_clients(usage));
+
+    if usage.cp.as_ref().is_some_and(is_nearly_full) || is_nearly_full(&usage.ap) {
         let advice = [
             "Above 80 %, the heaviest writers are rejected. To make room:",
             "  quorate lease revoke-all CREDENTIAL",
@@ -106,112 +105,163 @@ fn print_usage(usage: &UsageBody) {
     println!("{}", sections.join("\n\n"));
 }
 
-/// Returns a heading, and the tables by credential and by prefix unless they are empty.
-fn describe_registry(mode: Mode, usage: &RegistryUsage) -> Vec<String> {
-    let share = |bytes: u64| {
-        (bytes * 100).checked_div(usage.limit_bytes).map_or("-".to_owned(), |it| format!("{it} %"))
-    };
-    let used = size(usage.used_bytes);
-    let limit = size(usage.limit_bytes);
-    let mut heading = format!("{mode}: {used} of {limit} ({})", share(usage.used_bytes));
-    if usage.garbage_bytes > 0 {
-        heading += &format!(", and {} of garbage that does not count", size(usage.garbage_bytes));
-    }
-    let mut sections = vec![heading];
+fn is_nearly_full(registry: &RegistryUsage) -> bool {
+    registry.used_bytes >= without_reserve(registry.limit_bytes)
+}
 
-    if usage.used_bytes > 0 {
-        let row = |name: &str, leases: String, bytes| {
-            vec![name.to_owned(), leases, size(bytes), share(bytes)]
-        };
-        let leased = usage.credentials.iter().map(|used| {
-            row(
-                used.credential.as_deref().unwrap_or(ANONYMOUS),
-                used.leases.to_string(),
-                used.bytes,
-            )
-        });
-        let unleased = row("(no lease)", "-".to_owned(), usage.unleased_bytes);
-        sections.push(table(&["credential", "leases", "size", "share"], leased.chain([unleased])));
+/// Returns a heading, and the tables by credential and by prefix unless they are empty.
+fn describe_registry(mode: Mode, registry: &RegistryUsage) -> Vec<String> {
+    let used = format_size(registry.used_bytes);
+    let limit = format_size(registry.limit_bytes);
+    let share = share_of_limit(registry.used_bytes, registry);
+    let mut heading = format!("{mode}: {used} of {limit} ({share})");
+    if registry.garbage_bytes > 0 {
+        let garbage = format_size(registry.garbage_bytes);
+        heading += &format!(", and {garbage} of garbage that does not count");
     }
-    if !usage.prefixes.is_empty() {
-        let rows = usage.prefixes.iter().map(|used| {
-            let prefix = if used.prefix.is_empty() { "(top level)" } else { &used.prefix };
-            vec![
-                prefix.to_owned(),
-                used.names.to_string(),
-                used.members.to_string(),
-                size(used.bytes),
-                share(used.bytes),
-            ]
-        });
-        sections.push(table(&["prefix", "names", "members", "size", "share"], rows));
+
+    let mut sections = vec![heading];
+    if registry.used_bytes > 0 {
+        sections.push(table_by_credential(registry));
+    }
+    if !registry.prefixes.is_empty() {
+        sections.push(table_by_prefix(registry));
     }
     sections
 }
 
+fn table_by_credential(registry: &RegistryUsage) -> String {
+    let leased_rows = registry.credentials.iter().map(|used| {
+        vec![
+            used.credential.as_deref().unwrap_or(ANONYMOUS).to_owned(),
+            used.leases.to_string(),
+            format_size(used.bytes),
+            share_of_limit(used.bytes, registry),
+        ]
+    });
+    let unleased_row = vec![
+        "(no lease)".to_owned(),
+        "-".to_owned(),
+        format_size(registry.unleased_bytes),
+        share_of_limit(registry.unleased_bytes, registry),
+    ];
+    table(&["credential", "leases", "size", "share"], leased_rows.chain([unleased_row]))
+}
+
+fn table_by_prefix(registry: &RegistryUsage) -> String {
+    let rows = registry.prefixes.iter().map(|used| {
+        let prefix = if used.prefix.is_empty() { "(top level)" } else { &used.prefix };
+        vec![
+            prefix.to_owned(),
+            used.names.to_string(),
+            used.members.to_string(),
+            format_size(used.bytes),
+            share_of_limit(used.bytes, registry),
+        ]
+    });
+    table(&["prefix", "names", "members", "size", "share"], rows)
+}
+
+fn table_of_clients(usage: &UsageBody) -> String {
+    let rows = usage.connections.iter().map(|used| {
+        vec![
+            used.credential.as_deref().unwrap_or(ANONYMOUS).to_owned(),
+            used.connections.to_string(),
+            used.streams.to_string(),
+            format_size(used.bytes),
+        ]
+    });
+    table(&["credential", "connections", "streams", "size"], rows)
+}
+
+/// Formats a number of bytes as a percentage of the registry's limit, which may be zero.
+fn share_of_limit(bytes: u64, registry: &RegistryUsage) -> String {
+    match (bytes * 100).checked_div(registry.limit_bytes) {
+        Some(percent) => format!("{percent} %"),
+        None => "-".to_owned(),
+    }
+}
+
+/// The result of revoking a credential's leases in one registry.
+struct RevokeOutcome {
+    /// The number of leases that are known to be revoked, even if a later request failed.
+    revoked: u64,
+    /// The exit code of the request that failed, if one did.
+    failure: Option<Exit>,
+}
+
+/// Runs `quorate lease revoke-all`.
 pub(crate) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
-    connect::run(args.servers.client().map(|client| async move {
-        let mut revoked = 0;
-        let mut failures = Vec::new();
+    let modes = match args.mode {
+        Some(mode) => vec![mode],
         // `ap` comes first, because it needs no quorum.
-        for mode in [Mode::Ap, Mode::Cp]
-            .into_iter()
-            .filter(|mode| args.mode.is_none_or(|only| only == *mode))
-        {
-            let (count, failure) = revoke_in(&client, mode, &args.credential).await;
-            revoked += count;
-            failures.extend(failure);
+        None => vec![Mode::Ap, Mode::Cp],
+    };
+    connect::run(args.servers.client().map(|client| async move {
+        let mut outcomes = Vec::new();
+        for mode in modes {
+            outcomes.push(revoke_in_registry(&client, mode, &args.credential).await);
         }
-        Ok(match failures.into_iter().min() {
-            None if revoked == 0 && args.credential.as_str() == ANONYMOUS => {
-                eprintln!(
-                    "quorate: {ANONYMOUS} is not a credential; find the leases with \
-                     `quorate lease list`, and use `quorate lease revoke ID`"
-                );
-                Exit::Usage
-            }
-            None if revoked == 0 => {
-                eprintln!(
-                    "quorate: {} has no leases; `quorate usage` lists the credentials that do",
-                    args.credential
-                );
-                Exit::Yes
-            }
-            None => Exit::Yes,
-            Some(exit) if revoked == 0 => exit,
-            Some(_) => {
-                eprintln!("quorate: only some of the leases were revoked; run this command again");
-                Exit::Unknown
-            }
-        })
+        Ok(conclude_revocation(&outcomes, &args.credential))
     }))
 }
 
-/// Revokes all pages of one registry. Returns the number of leases, and the failure if any.
-async fn revoke_in(
+/// Revokes a credential's leases in one registry. Each request revokes one page of them.
+async fn revoke_in_registry(
     client: &Client,
     mode: Mode,
     credential: &CredentialName,
-) -> (u64, Option<Exit>) {
+) -> RevokeOutcome {
     let mut revoked = 0;
-    let mut after: Option<String> = None;
+    let mut cursor: Option<String> = None;
     loop {
-        let page =
-            match client.call(Call::revoke_leases_of(mode, credential, after.as_deref())).await {
-                Ok(page) => page,
-                Err(error) => {
-                    println!("{mode}: failed after {} of {credential}", plural(revoked, "lease"));
-                    return (revoked, Some(report(&error)));
-                }
-            };
+        let request = Call::revoke_leases_of(mode, credential, cursor.as_deref());
+        let page = match client.call(request).await {
+            Ok(page) => page,
+            Err(error) => {
+                println!("{mode}: failed after {} of {credential}", plural(revoked, "lease"));
+                return RevokeOutcome { revoked, failure: Some(report(&error)) };
+            }
+        };
+
+        let revoked_before = revoked;
         revoked += page.revoked;
         if page.next.is_none() {
             println!("{mode}: revoked {} of {credential}", plural(revoked, "lease"));
-            return (revoked, None);
+            return RevokeOutcome { revoked, failure: None };
         }
-        if revoked % PROGRESS_EVERY < page.revoked {
+
+        if revoked / PROGRESS_EVERY > revoked_before / PROGRESS_EVERY {
             eprintln!("{mode}: {revoked} so far");
         }
-        after = page.next;
+        cursor = page.next;
     }
+}
+
+/// Returns the exit code for all registries together, and prints advice if the user needs any.
+fn conclude_revocation(outcomes: &[RevokeOutcome], credential: &CredentialName) -> Exit {
+    let has_revoked = outcomes.iter().any(|outcome| outcome.revoked > 0);
+
+    // If both registries failed, the lower code wins: "perhaps applied" outweighs "not done".
+    if let Some(failure) = outcomes.iter().filter_map(|outcome| outcome.failure).min() {
+        if !has_revoked {
+            return failure;
+        }
+        eprintln!("quorate: only some of the leases were revoked; run this command again");
+        return Exit::Unknown;
+    }
+    if has_revoked {
+        return Exit::Yes;
+    }
+
+    // Nothing matched. The user may have copied a label from the output of `quorate usage`.
+    if credential.as_str() == ANONYMOUS {
+        eprintln!(
+            "quorate: {ANONYMOUS} is not a credential; find the leases with `quorate lease list`, \
+             and use `quorate lease revoke ID`"
+        );
+        return Exit::Usage;
+    }
+    eprintln!("quorate: {credential} has no leases; `quorate usage` lists the credentials that do");
+    Exit::Yes
 }
