@@ -226,11 +226,11 @@ async fn run_and_check(
     progress: &Progress,
 ) -> Result<CheckedRuns, CompareError> {
     let mut stop = watch_for_stop_signal();
-    let on_phase = |system: &str, phase: &str| progress.on_phase(system, phase);
+    let on_phase = |system: &str, phase| progress.on_phase(system, phase);
     let runs = compare(comparison, stop.clone(), &on_phase).await?;
 
     // The check cannot be cancelled, so it runs on a thread that a signal can leave behind.
-    progress.on_phase("all", "checking");
+    progress.show("all: checking".to_owned());
     tokio::select! {
         checked = tokio::task::spawn_blocking(|| check_runs(runs)) => {
             checked.map_err(CompareError::Died)

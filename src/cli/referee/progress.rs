@@ -1,8 +1,8 @@
 //! Shows the progress of a comparison.
 //!
 //! The systems run one after another, each for the length of the fault plan. The bar measures that
-//! time in milliseconds, and stands still while a system starts or stops. The referee announces
-//! each *phase* of a run by name, and the bar shows that name.
+//! time in milliseconds, and stands still while a system starts or stops. Beside the bar stands
+//! the name of the current [`RunPhase`].
 
 use std::convert::Infallible;
 use std::io::IsTerminal;
@@ -10,12 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use quorate_referee::RunPhase;
 
 const REDRAW_PERIOD: Duration = Duration::from_millis(100);
-/// The phase in which a run sends its first requests, before any fault.
-const FIRST_PHASE: &str = "calm";
-/// The phase that follows a run's last request.
-const LAST_PHASE: &str = "stopping";
 
 /// A progress bar on a terminal, or one line per phase otherwise.
 pub(super) struct Progress {
@@ -41,19 +38,23 @@ impl Progress {
     }
 
     /// Records and shows that a system has entered a phase.
-    pub(super) fn on_phase(&self, system: &str, phase: &str) {
+    pub(super) fn on_phase(&self, system: &str, phase: RunPhase) {
         let mut state = self.state();
         match phase {
-            FIRST_PHASE => state.run_began = Some(Instant::now()),
-            LAST_PHASE => {
+            RunPhase::Calm => state.run_began = Some(Instant::now()),
+            RunPhase::Stopping => {
                 state.completed_runs += 1;
                 state.run_began = None;
             }
             _ => {}
         }
 
+        self.show(format!("{system}: {phase}"));
+    }
+
+    /// Says what the comparison is doing now.
+    pub(super) fn show(&self, message: String) {
         // Without a terminal, the bar hides itself.
-        let message = format!("{system}: {phase}");
         if !std::io::stderr().is_terminal() {
             eprintln!("{message}");
         }
