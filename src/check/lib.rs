@@ -28,12 +28,13 @@ pub use crate::search::{CheckResult, Counterexample, OUT_OF_BUDGET, STATES_SHOWN
 pub mod models {
     pub use crate::specs::groups::{GroupCall, GroupOp, GroupRet, GroupSpec, check_groups};
     pub use crate::specs::kv::{KvOp, KvRet, KvSpec, Text};
+    pub use crate::specs::mutex::{MutexOp, MutexSpec};
     pub use crate::specs::names::{NameCall, NameOp, NameRet, NameSpec, check_names};
     pub use crate::specs::registers::{
-        KeyedRegisterCall, MultiRegisterSpec, MutexOp, MutexSpec, RegisterOp, RegisterRet,
-        RegisterSpec, Txn, TxnPart, Value, check_registers,
+        KeyedRegisterCall, RegisterOp, RegisterRet, RegisterSpec, Value, check_registers,
     };
     pub use crate::specs::token::TokenValue;
+    pub use crate::specs::transactions::{MultiRegisterSpec, Txn, TxnPart};
 }
 
 /// Reads and checks the history files of Jepsen, Maelstrom, Knossos and porcupine.

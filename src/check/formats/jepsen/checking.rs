@@ -19,10 +19,9 @@ use crate::formats::edn::EdnReader;
 use crate::search::{Budget, CheckResult, Counterexample, STATES_SHOWN_MAX, check_keys};
 use crate::spec::Spec;
 use crate::specs::kv::KvSpec;
-use crate::specs::registers::{
-    MultiRegisterSpec, MutexSpec, RegisterOp, RegisterRet, RegisterSpec, RegisterState, Txn,
-    TxnPart, Value,
-};
+use crate::specs::mutex::MutexSpec;
+use crate::specs::registers::{RegisterOp, RegisterRet, RegisterSpec, RegisterState, Value};
+use crate::specs::transactions::{MultiRegisterSpec, Txn, TxnPart};
 
 /// Value that every register holds before the first call. It is written as in EDN.
 #[derive(Clone, Debug, PartialEq, Eq)]

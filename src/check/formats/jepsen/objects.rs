@@ -10,7 +10,9 @@ use crate::call::Call;
 use crate::formats::edn::Edn;
 use crate::formats::{FormatError, HistoryModel};
 use crate::specs::kv::{KvOp, KvRet, Text};
-use crate::specs::registers::{MutexOp, RegisterOp, RegisterRet, Txn, TxnPart, Value};
+use crate::specs::mutex::MutexOp;
+use crate::specs::registers::{RegisterOp, RegisterRet, Value};
+use crate::specs::transactions::{Txn, TxnPart};
 
 /// Call about one of many objects. The key is EDN, and empty if there is only one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
