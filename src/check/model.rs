@@ -31,6 +31,7 @@ pub trait Model: Clone + Eq + Hash + Debug + Send + Sync {
     }
 }
 
+/// A model is a specification with one initial state, and at most one outcome for each step.
 impl<M: Model> Spec for M {
     type State = M;
     type Op = M::Op;
@@ -43,11 +44,14 @@ impl<M: Model> Spec for M {
     fn step(&self, state: &M, op: &M::Op, ret: Option<&M::Ret>, next: &mut Vec<M>) {
         let mut after = state.clone();
         let correct = after.apply(op);
+
         // The search ignores the effect of a read, so this mistake would cause wrong verdicts.
         assert!(
             !M::is_read(op) || after == *state,
             "{op:?} changed the state, but is_read is true"
         );
+
+        // A call whose result is unknown may have returned anything.
         if ret.is_none_or(|ret| *ret == correct) {
             next.push(after);
         }

@@ -1,4 +1,7 @@
 //! Sequential specifications: what an object may do if calls come one at a time.
+//!
+//! The search proposes orders of the calls, and asks a [`Spec`] at each call whether the recorded
+//! result is possible, and which states can follow. An *engine* is one of the search's algorithms.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -34,14 +37,16 @@ pub trait Spec: Clone + Sync {
         next: &mut Vec<Self::State>,
     );
 
-    /// Returns whether the operation with this result never changes the state. The engines take
-    /// such calls as soon as they fit; `false` is always correct.
+    /// Returns whether the operation with this result never changes the state. The engines place
+    /// such a call at the first point where its result is possible, and try no other position.
     fn is_read_only(&self, _op: &Self::Op, _ret: Option<&Self::Ret>) -> bool {
         false
     }
 
     /// Returns a number that is equal for operations which no result in the history can tell apart,
     /// so that the engines can exchange them. `None` if only equal operations can be exchanged.
+    ///
+    /// For example, all writes of values that nobody ever reads can have the same number.
     fn class(&self, _op: &Self::Op, _ret: Option<&Self::Ret>) -> Option<u32> {
         None
     }
@@ -56,6 +61,10 @@ pub trait Spec: Clone + Sync {
 
     /// Returns the specification without shortcuts that rely on later calls, for explaining a part
     /// of a history. `None` if there are no such shortcuts.
+    ///
+    /// For example, a specification that knows all fencing tokens of a history can reject an order
+    /// as soon as the order skips a token. That speeds up the search, but blames a call that only
+    /// looks wrong in the light of later calls.
     fn without_shortcuts(&self) -> Option<Self> {
         None
     }

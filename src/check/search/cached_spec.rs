@@ -1,33 +1,57 @@
 //! A specification as the engines use it: states are numbers, and each step is computed once.
+//!
+//! A search applies the same call to the same state over and over, because many orders pass through
+//! that state. States may also be large, which makes them expensive to copy, compare and hash. Each
+//! distinct state is therefore stored once and given an id (interned), and the outcome of each step
+//! is cached by the ids of the state and of the call's class (see [`super::history`]).
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 
-use super::history::ObjectHistory;
+use super::history::{ClassId, ObjectHistory};
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
-/// States that a step leads to.
+/// The position of a state among those that a [`CachedSpec`] has stored.
+pub(super) type StateId = u32;
+
+/// The states that a step can lead to. [`CachedSpec::successor`] reads them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    Nowhere,
-    One(u32),
-    /// Range of [`CachedSpec::many`].
+pub(super) enum Successors {
+    /// The call cannot have returned its result in this state.
+    Impossible,
+    One(StateId),
+    /// A range of [`CachedSpec::successor_lists`], for a nondeterministic step.
     Many {
         start: u32,
         end: u32,
     },
 }
 
-/// Specification with numbered states and cached steps.
+/// A specification with interned states and cached steps.
+///
+/// Two states have the same id if and only if they are equal. Nothing is ever evicted, so ids and
+/// [`Successors`] stay valid. The engines watch [`bytes`](Self::bytes) and give up instead.
 pub(super) struct CachedSpec<'p, 'a, S: Spec> {
     spec: &'p S,
     history: &'p ObjectHistory<'a, S>,
+    /// All states so far, by id.
     states: Vec<S::State>,
-    number_of: HashMap<S::State, u32, FastHash>,
-    steps: HashMap<(u32, u32), Next, FastHash>,
-    many: Vec<u32>,
+    /// The inverse of `states`.
+    ids: HashMap<S::State, StateId, FastHash>,
+    steps: HashMap<Step, Successors, FastHash>,
+    /// The successors of all nondeterministic steps, one list after the other.
+    successor_lists: Vec<StateId>,
+    /// A buffer for [`Spec::step`], which is empty between steps and reused to avoid allocations.
     scratch: Vec<S::State>,
     heap_bytes: usize,
+}
+
+/// The application of a call to a state.
+#[derive(PartialEq, Eq, Hash)]
+struct Step {
+    state: StateId,
+    class: ClassId,
 }
 
 impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
@@ -36,76 +60,93 @@ impl<'p, 'a, S: Spec> CachedSpec<'p, 'a, S> {
             spec,
             history,
             states: Vec::new(),
-            number_of: HashMap::default(),
+            ids: HashMap::default(),
             steps: HashMap::default(),
-            many: Vec::new(),
+            successor_lists: Vec::new(),
             scratch: Vec::new(),
             heap_bytes: 0,
         }
     }
 
-    pub fn number(&mut self, state: S::State) -> u32 {
-        let next = self.states.len() as u32;
-        let states = &mut self.states;
-        *self.number_of.entry(state).or_insert_with_key(|state| {
-            self.heap_bytes += self.spec.heap_bytes(state);
-            states.push(state.clone());
-            next
-        })
+    /// Returns the states that a call of `class` can lead to from `state`.
+    pub fn step(&mut self, state: StateId, class: ClassId) -> Successors {
+        let step = Step { state, class };
+        if let Some(&cached) = self.steps.get(&step) {
+            return cached;
+        }
+
+        let mut found = std::mem::take(&mut self.scratch);
+        debug_assert!(found.is_empty(), "the buffer holds the states of an earlier step");
+        let (op, ret) = self.history.classes[class as usize];
+        self.spec.step(&self.states[state as usize], op, ret, &mut found);
+
+        let successors = match found.len() {
+            0 => Successors::Impossible,
+            1 => Successors::One(self.intern(found.remove(0))),
+            _ => self.intern_list(found.drain(..)),
+        };
+        self.scratch = found;
+        self.steps.insert(step, successors);
+        successors
     }
 
-    /// Estimates the memory of the states and steps so far.
-    pub fn bytes(&self) -> usize {
-        let steps = self.steps.len() * size_of::<((u32, u32), Next)>();
-        self.heap_bytes + 2 * self.states.len() * size_of::<S::State>() + steps
+    /// Returns whether a call of `class` can have returned its result in `state`.
+    pub fn fits(&mut self, state: StateId, class: ClassId) -> bool {
+        self.step(state, class) != Successors::Impossible
     }
 
-    /// Estimates the memory that the states so far point to.
-    pub fn heap_bytes(&self) -> usize {
-        self.heap_bytes
+    /// Returns the successor with the index `choice`, or `None` if there are not that many.
+    pub fn successor(&self, successors: Successors, choice: u32) -> Option<StateId> {
+        match successors {
+            Successors::One(state) if choice == 0 => Some(state),
+            Successors::Many { start, end } if start + choice < end => {
+                Some(self.successor_lists[(start + choice) as usize])
+            }
+            Successors::Impossible | Successors::One(_) | Successors::Many { .. } => None,
+        }
     }
 
-    /// Returns all states so far, by number.
+    /// Returns the id of a state, and stores the state if it is new.
+    pub fn intern(&mut self, state: S::State) -> StateId {
+        debug_assert_eq!(self.ids.len(), self.states.len(), "each state has exactly one id");
+        match self.ids.entry(state) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(new) => {
+                let id = self.states.len() as StateId;
+                self.heap_bytes += self.spec.heap_bytes(new.key());
+                self.states.push(new.key().clone());
+                *new.insert(id)
+            }
+        }
+    }
+
+    /// Stores the successors of a nondeterministic step, without duplicates.
+    fn intern_list(&mut self, states: impl Iterator<Item = S::State>) -> Successors {
+        let start = self.successor_lists.len();
+        for state in states {
+            let id = self.intern(state);
+            if !self.successor_lists[start..].contains(&id) {
+                self.successor_lists.push(id);
+            }
+        }
+        Successors::Many { start: start as u32, end: self.successor_lists.len() as u32 }
+    }
+
+    /// Returns all states so far, by id.
     pub fn states(&self) -> &[S::State] {
         &self.states
     }
 
-    /// Returns the states that a call of `class` leads to from `state`.
-    pub fn step(&mut self, state: u32, class: u32) -> Next {
-        if let Some(&next) = self.steps.get(&(state, class)) {
-            return next;
-        }
-        let (op, ret) = self.history.classes[class as usize];
-        let mut found = std::mem::take(&mut self.scratch);
-        self.spec.step(&self.states[state as usize], op, ret, &mut found);
-        let next = match found.len() {
-            0 => Next::Nowhere,
-            1 => Next::One(found.pop().map(|state| self.number(state)).expect("one was found")),
-            _ => {
-                let start = self.many.len() as u32;
-                for state in found.drain(..) {
-                    let number = self.number(state);
-                    if !self.many[start as usize..].contains(&number) {
-                        self.many.push(number);
-                    }
-                }
-                Next::Many { start, end: self.many.len() as u32 }
-            }
-        };
-        found.clear();
-        self.scratch = found;
-        self.steps.insert((state, class), next);
-        next
+    /// Estimates the memory of the whole cache.
+    pub fn bytes(&self) -> usize {
+        // Each state is stored twice: in `states`, and as a key of `ids`.
+        let state_bytes = 2 * self.states.len() * size_of::<S::State>();
+        let step_bytes = self.steps.len() * size_of::<(Step, Successors)>();
+        self.heap_bytes + state_bytes + step_bytes
     }
 
-    /// Returns the `choice`-th state of `next`, if there are that many.
-    pub fn choose(&self, next: Next, choice: u32) -> Option<u32> {
-        match next {
-            Next::Nowhere => None,
-            Next::One(state) => (choice == 0).then_some(state),
-            Next::Many { start, end } => {
-                (start + choice < end).then(|| self.many[(start + choice) as usize])
-            }
-        }
+    /// Estimates the memory that the states point to.
+    pub fn heap_bytes(&self) -> usize {
+        self.heap_bytes
     }
 }

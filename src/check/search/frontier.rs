@@ -1,322 +1,437 @@
-//! Breadth-first search that follows all configurations from one return to the next.
+//! Breadth-first search that follows all possible orders from one return to the next.
 //!
-//! A configuration is a state with the set of pending calls that were taken. Calls are taken only
-//! when one of them returns, and only in orders that end with it (just-in-time linearization: Lowe
-//! 2017, *Testing for linearizability*, section 5). The search ends at the first return that no
-//! configuration survives. Its memory depends on how many calls overlap, not on how long the
-//! history is.
+//! A call is *pending* between its invocation and its return, and it is *taken* once an order has
+//! applied it to the state. A *configuration* is a state together with the pending calls that were
+//! taken. The *frontier* is the set of configurations that explain the history so far.
+//!
+//! Nothing is taken until a call returns. Each configuration is then extended by pending calls, in
+//! all orders that end with the returning call (just-in-time linearization: Lowe 2017, *Testing for
+//! linearizability*, section 5). The results *survive* the return, and form the next frontier.
+//!
+//! ```text
+//! A  [-------]             write 1     After A: state 1, or state 1 with B taken before A.
+//! B     [-------]          write 2     After B: state 2, or state 1.
+//! C                [---]   read 3      After C: nothing survives, so C is the violation.
+//! ```
+//!
+//! The size of the frontier depends on how many calls overlap, not on the length of the history.
+//!
+//! Two more kinds of calls can extend a configuration. An *open* call never returned, and can be
+//! taken at most once (see [`super::open_sets`]). A *ghost* can be taken any number of times, and
+//! exists only while a counterexample is reduced (see [`super::minimise`]).
 
 use std::collections::{HashMap, VecDeque};
 
-use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
-use super::cached_spec::{CachedSpec, Next};
-use super::history::{NONE, ObjectHistory};
-use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
+use super::budget::{CACHE_BYTES_MAX, OUT_OF_MEMORY, SearchOutcome, StepCounter, StopReason};
+use super::cached_spec::{CachedSpec, StateId};
+use super::history::{CallId, ClassId, NO_CALL, ObjectHistory};
+use super::open_sets::{EMPTY, MinimalSets, OpenPosition, OpenSet, OpenSets};
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
 /// Maximum number of configurations tried for one return, at about 60 bytes each.
 const CONFIGURATIONS_MAX: usize = 6_000_000;
-/// Maximum number of concurrent calls that return, which is the number of bits in [`Slots`].
-const SLOT_COUNT: usize = 128;
 /// Size of new states that counts as one step when a ghost creates them. A ghost that appends to
 /// a list creates longer and longer states, whose cost would otherwise be quadratic in the steps.
 const GHOST_BYTES_PER_STEP: usize = 64;
 
-/// Set of pending calls, by slot.
-type Slots = u128;
+/// A set of pending calls. Each pending call occupies a *slot*, which is one bit of the set.
+type SlotSet = u128;
+const SLOT_COUNT: usize = SlotSet::BITS as usize;
 
-/// State of the frontier search at the return that ended it.
-pub(super) struct Unexplained<T> {
+/// A breadth-first search, which can be run once.
+///
+/// Invariants:
+/// - A slot is in `pending` if and only if it holds a call, and `pending_reads` is a subset.
+/// - Configurations and twins refer only to pending slots. Slots are reused, so a stale reference
+///   would be mistaken for a later call.
+/// - Only configurations that have not taken the returning call are extended. Any calls after the
+///   returning call can still be taken at a later return.
+pub(super) struct Frontier<'p, 'a, S: Spec> {
+    history: &'p ObjectHistory<'a, S>,
+    spec: CachedSpec<'p, 'a, S>,
+    open_sets: OpenSets,
+    ghosts: &'p [ClassId],
+    /// The configurations that explain all returns so far.
+    configurations: Vec<Configuration>,
+    /// The number of steps that the search took, if it ended at an unexplained return.
+    steps_until_failure: Option<u64>,
+
+    // The calls that have been invoked so far, and have not returned.
+    slots: [Slot; SLOT_COUNT],
+    pending: SlotSet,
+    pending_reads: SlotSet,
+    open_classes: Vec<OpenClass>,
+    /// The index of each class in `open_classes`.
+    open_class_indexes: HashMap<ClassId, usize, FastHash>,
+
+    // The work on the current return.
+    /// The slot of the returning call, as a set.
+    returning: SlotSet,
+    /// The configurations found that have not taken the returning call.
+    reached: MinimalSets<Key>,
+    /// The configurations found that have taken the returning call.
+    survivors: MinimalSets<Key>,
+    /// The reached configurations that have not been extended yet.
+    queue: VecDeque<Configuration>,
+    /// A cache of the pending reads that fit each state.
+    fitting_reads: HashMap<StateId, SlotSet, FastHash>,
+}
+
+/// A state, and the calls that were taken to reach it and have not returned.
+#[derive(Clone, Copy)]
+struct Configuration {
+    key: Key,
+    /// The open calls that were taken.
+    open: OpenSet,
+}
+
+/// A configuration without its open calls. Among configurations with the same key, only those with
+/// minimal sets of open calls are kept.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Key {
+    taken: SlotSet,
+    state: StateId,
+}
+
+/// A pending call that will return.
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The call, or [`NO_CALL`] if the slot is free.
+    call: CallId,
+    class: ClassId,
+    /// The slot of an interchangeable call that must be taken first (see [`super::history`]).
+    twin: Option<u8>,
+}
+
+/// The open calls of one class. They are interchangeable, so they are taken in the order of their
+/// invocations.
+struct OpenClass {
+    class: ClassId,
+    positions: Vec<OpenPosition>,
+}
+
+/// The end of the queue at which a configuration is added.
+#[derive(Clone, Copy)]
+enum QueueEnd {
+    Front,
+    Back,
+}
+
+/// The knowledge of a search that ended at an unexplained return.
+pub(super) struct Failure<T> {
+    /// The number of steps that the search took.
     pub steps: u64,
+    /// The states that were possible just before the return.
     pub states_before: Vec<T>,
     /// All states that the search reached.
     pub all_states: Vec<T>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Key {
-    taken: Slots,
-    state: u32,
-}
-
-/// Pending call that will return.
-#[derive(Clone, Copy)]
-struct Slot {
-    call: u32,
-    class: u32,
-    /// Slot of the call of the same class that must be taken first, if it is still pending.
-    before: u32,
-}
-
-/// Open calls of one class, in the order of their invocations, in which they are taken.
-struct OpenClass {
-    class: u32,
-    positions: Vec<u32>,
-}
-
-pub(super) struct Frontier<'p, 'a, S: Spec> {
-    history: &'p ObjectHistory<'a, S>,
-    spec_cache: CachedSpec<'p, 'a, S>,
-    sets: OpenSets,
-    /// Classes of calls that can be taken any number of times at any time; see [`super::minimise`].
-    ghosts: &'p [u32],
-    slots: [Slot; SLOT_COUNT],
-    pending: Slots,
-    pending_reads: Slots,
-    opens: Vec<OpenClass>,
-    /// Index into `opens`, by class.
-    open_classes: HashMap<u32, usize, FastHash>,
-    configurations: Vec<(Key, OpenSet)>,
-    reached: SmallestSets<Key>,
-    survivors: SmallestSets<Key>,
-    queue: VecDeque<(Key, OpenSet)>,
-    /// Pending reads that fit each state, for the current return.
-    fitting: HashMap<u32, Slots, FastHash>,
-    steps: u64,
-    failed_at: Option<u32>,
 }
 
 impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
     pub fn new(
         spec: &'p S,
         history: &'p ObjectHistory<'a, S>,
-        initial: Vec<S::State>,
-        ghosts: &'p [u32],
+        initial_states: Vec<S::State>,
+        ghosts: &'p [ClassId],
     ) -> Self {
-        let mut spec_cache = CachedSpec::new(spec, history);
-        let configurations = initial
-            .into_iter()
-            .map(|state| (Key { taken: 0, state: spec_cache.number(state) }, EMPTY))
-            .collect();
+        let mut spec = CachedSpec::new(spec, history);
+        let mut configurations = Vec::with_capacity(initial_states.len());
+        for state in initial_states {
+            let key = Key { taken: 0, state: spec.intern(state) };
+            configurations.push(Configuration { key, open: EMPTY });
+        }
+
         Self {
             history,
-            spec_cache,
-            sets: OpenSets::new(history.opens.len()),
+            spec,
+            open_sets: OpenSets::new(history.opens.len()),
             ghosts,
-            slots: [Slot { call: NONE, class: 0, before: NONE }; SLOT_COUNT],
+            configurations,
+            steps_until_failure: None,
+            slots: [Slot { call: NO_CALL, class: 0, twin: None }; SLOT_COUNT],
             pending: 0,
             pending_reads: 0,
-            opens: Vec::new(),
-            open_classes: HashMap::default(),
-            configurations,
-            reached: SmallestSets::new(),
-            survivors: SmallestSets::new(),
+            open_classes: Vec::new(),
+            open_class_indexes: HashMap::default(),
+            returning: 0,
+            reached: MinimalSets::new(),
+            survivors: MinimalSets::new(),
             queue: VecDeque::new(),
-            fitting: HashMap::default(),
-            steps: 0,
-            failed_at: None,
+            fitting_reads: HashMap::default(),
         }
     }
 
-    /// Runs to the end, or until the budget is used up. Callable once.
+    /// Searches until there is a verdict, or until the search exceeds one of its limits.
     pub fn run(&mut self, counter: &mut StepCounter) -> SearchOutcome {
-        let mut invoked = 0;
-        let mut opened = 0;
-        for &call in &self.history.returns {
-            let returned = self.history.call(call).complete;
-            while let Some(pending) = self.history.calls.get(invoked)
-                && pending.invoke <= returned
+        debug_assert_eq!(self.returning, 0, "the search has run before");
+        let mut next_call: CallId = 0;
+        let mut next_open: OpenPosition = 0;
+
+        for &returning in &self.history.returns {
+            // Any call that has been invoked by now can take effect before this return.
+            let now = self.history.call(returning).complete;
+            while let Some(call) = self.history.calls.get(next_call as usize)
+                && call.invoke <= now
             {
-                if pending.complete == u64::MAX {
-                    self.admit_open(invoked as u32, opened);
-                    opened += 1;
-                } else if !self.admit(invoked as u32) {
-                    return SearchOutcome::Stopped("more than 128 operations overlap");
+                if call.is_open() {
+                    self.admit_open(next_call, next_open);
+                    next_open += 1;
+                } else if let Err(reason) = self.admit_pending(next_call) {
+                    return SearchOutcome::Stopped(reason);
                 }
-                invoked += 1;
+                next_call += 1;
             }
-            let slot = (0..SLOT_COUNT)
-                .find(|&slot| self.slots[slot].call == call)
-                .expect("a returning call is pending");
-            if let Some(reason) = self.explain(1 << slot, counter) {
-                self.steps = counter.steps;
+
+            let slot = self.slot_of(returning).expect("a returning call is pending");
+            if let Err(reason) = self.advance_past_return(slot, counter) {
                 return SearchOutcome::Stopped(reason);
             }
             if self.configurations.is_empty() {
-                self.steps = counter.steps;
-                self.failed_at = Some(call);
-                return SearchOutcome::Unexplained(call);
+                self.steps_until_failure = Some(counter.steps);
+                return SearchOutcome::Unexplained(returning);
             }
             self.release(slot);
         }
+
+        debug_assert_eq!(self.pending, 0, "calls are pending after the last return");
         SearchOutcome::Explained
     }
 
-    /// Returns what is known about the return that ended the search, if one did.
-    pub fn unexplained(&self) -> Option<Unexplained<S::State>> {
-        self.failed_at?;
-        let mut numbers = Vec::new();
-        self.reached.for_each(|key, _| numbers.push(key.state));
-        numbers.sort_unstable();
-        numbers.dedup();
-        let states = self.spec_cache.states();
-        Some(Unexplained {
-            steps: self.steps,
-            states_before: numbers
-                .into_iter()
-                .map(|number| states[number as usize].clone())
-                .collect(),
-            all_states: states.to_vec(),
-        })
+    /// Returns what the search has learned, if it ended at an unexplained return.
+    pub fn failure(&self) -> Option<Failure<S::State>> {
+        let steps = self.steps_until_failure?;
+
+        let mut ids = Vec::new();
+        self.reached.for_each(|key, _| ids.push(key.state));
+        ids.sort_unstable();
+        ids.dedup();
+
+        let states = self.spec.states();
+        let states_before = ids.into_iter().map(|id| states[id as usize].clone()).collect();
+        Some(Failure { steps, states_before, all_states: states.to_vec() })
     }
 
-    fn admit(&mut self, call: u32) -> bool {
-        let slot = (!self.pending).trailing_zeros() as usize;
+    /// Puts a call that will return into the lowest free slot.
+    fn admit_pending(&mut self, id: CallId) -> Result<(), StopReason> {
+        let slot = self.pending.trailing_ones() as usize;
         if slot == SLOT_COUNT {
-            return false;
+            return Err("more than 128 operations overlap");
         }
-        let prepared = self.history.call(call);
-        let before = match prepared.before {
-            NONE => NONE,
-            twin => (0..SLOT_COUNT as u32)
-                .find(|&slot| self.slots[slot as usize].call == twin)
-                .unwrap_or(NONE),
+        debug_assert_eq!(self.slots[slot].call, NO_CALL, "slot {slot} is in use but not pending");
+
+        let call = self.history.call(id);
+        let twin = match call.twin {
+            NO_CALL => None,
+            twin => self.slot_of(twin),
         };
-        self.slots[slot] = Slot { call, class: prepared.class, before };
+        self.slots[slot] = Slot { call: id, class: call.class, twin };
         self.pending |= 1 << slot;
-        if prepared.read {
+        if call.is_read {
             self.pending_reads |= 1 << slot;
         }
-        true
+        Ok(())
     }
 
-    fn admit_open(&mut self, call: u32, position: u32) {
-        let class = self.history.call(call).class;
-        let at = *self.open_classes.entry(class).or_insert(self.opens.len());
-        if at == self.opens.len() {
-            self.opens.push(OpenClass { class, positions: Vec::new() });
+    /// Makes an open call available for the rest of the search.
+    fn admit_open(&mut self, id: CallId, position: OpenPosition) {
+        debug_assert_eq!(self.history.opens[position as usize], id, "an open call was skipped");
+        let class = self.history.call(id).class;
+        let index = *self.open_class_indexes.entry(class).or_insert(self.open_classes.len());
+        if index == self.open_classes.len() {
+            self.open_classes.push(OpenClass { class, positions: Vec::new() });
         }
-        self.opens[at].positions.push(position);
+        self.open_classes[index].positions.push(position);
     }
 
-    fn release(&mut self, slot: usize) {
+    fn slot_of(&self, call: CallId) -> Option<u8> {
+        let slot = self.slots.iter().position(|slot| slot.call == call)?;
+        Some(slot as u8)
+    }
+
+    /// Frees the slot of a call that has returned.
+    fn release(&mut self, slot: u8) {
+        debug_assert!(contains(self.pending, slot), "slot {slot} is released twice");
         self.pending &= !(1 << slot);
         self.pending_reads &= !(1 << slot);
-        self.slots[slot].call = NONE;
-        let mut rest = self.pending;
-        while rest != 0 {
-            let other = &mut self.slots[rest.trailing_zeros() as usize];
-            if other.before == slot as u32 {
-                other.before = NONE;
+        self.slots[slot as usize].call = NO_CALL;
+
+        // Every configuration has taken the call by now, so no other call has to wait for it.
+        for other in slots_in(self.pending) {
+            if self.slots[other].twin == Some(slot) {
+                self.slots[other].twin = None;
             }
-            rest &= rest - 1;
         }
     }
 
-    /// Replaces the configurations by those that explain the return of the call in `slot`. Returns
-    /// the reason if the search had to stop.
-    fn explain(&mut self, slot: Slots, counter: &mut StepCounter) -> Option<&'static str> {
+    /// Replaces the frontier by the configurations that survive the return of the call in `slot`.
+    fn advance_past_return(
+        &mut self,
+        slot: u8,
+        counter: &mut StepCounter,
+    ) -> Result<(), StopReason> {
+        self.returning = 1 << slot;
         self.reached.clear();
         self.survivors.clear();
-        self.fitting.clear();
+        self.fitting_reads.clear();
         self.queue.clear();
-        for (key, open) in std::mem::take(&mut self.configurations) {
-            self.reach(key, open, slot, false);
+
+        for configuration in std::mem::take(&mut self.configurations) {
+            self.reach(configuration, QueueEnd::Front);
         }
-        while let Some((key, open)) = self.queue.pop_front() {
-            if let Some(reason) = counter.step() {
-                return Some(reason);
+
+        while let Some(configuration) = self.queue.pop_front() {
+            counter.step()?;
+
+            // While the configuration waited, its key may have been reached with fewer open calls.
+            if self.reached.is_still_minimal(configuration.key, configuration.open) {
+                self.extend_by_pending_calls(configuration, counter);
+                self.extend_by_ghosts(configuration, counter);
+                self.extend_by_open_calls(configuration, counter);
             }
-            // A subset of these open calls may have been found since.
-            if self.reached.holds(key, open) {
-                self.expand(key, open, slot, counter);
-            }
-            if self.is_full() {
-                return Some(OUT_OF_MEMORY);
+
+            // The extensions stop halfway if memory runs out. The survivors are then incomplete,
+            // and must not lead to a verdict.
+            if self.is_out_of_memory() {
+                return Err(OUT_OF_MEMORY);
             }
         }
-        let configurations = &mut self.configurations;
-        self.survivors.for_each(|key, open| configurations.push((key, open)));
-        None
+
+        self.survivors.for_each(|key, open| self.configurations.push(Configuration { key, open }));
+        Ok(())
     }
 
     /// Returns whether the search has used up its memory. Once true, it stays true for this return.
-    fn is_full(&self) -> bool {
+    fn is_out_of_memory(&self) -> bool {
         self.reached.len() + self.survivors.len() > CONFIGURATIONS_MAX
-            || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX
+            || self.spec.bytes() + self.open_sets.bytes() > CACHE_BYTES_MAX
     }
 
-    /// Adds every configuration that one more call leads to, unless the memory runs out.
-    fn expand(&mut self, key: Key, open: OpenSet, slot: Slots, counter: &mut StepCounter) {
-        let mut rest = self.pending & !self.pending_reads & !key.taken;
-        while rest != 0 {
-            let at = rest.trailing_zeros();
-            rest &= rest - 1;
-            let Slot { class, before, .. } = self.slots[at as usize];
-            if before == NONE || key.taken & (1 << before) != 0 {
-                self.follow(Key { taken: key.taken | 1 << at, ..key }, class, open, slot, false);
-            }
+    /// Tries each pending call as the next one. Reads are left to [`reach`](Self::reach).
+    fn extend_by_pending_calls(&mut self, from: Configuration, counter: &mut StepCounter) {
+        let taken = from.key.taken;
+        debug_assert_eq!(taken & self.returning, 0, "a survivor is extended");
+
+        for slot in slots_in(self.pending & !self.pending_reads & !taken) {
             counter.steps += 1;
+            let Slot { class, twin, .. } = self.slots[slot];
+            if let Some(twin) = twin {
+                debug_assert!(contains(self.pending, twin), "the twin of slot {slot} has returned");
+                if !contains(taken, twin) {
+                    continue;
+                }
+            }
+
+            let key = Key { taken: taken | (1 << slot), ..from.key };
+            self.apply(Configuration { key, ..from }, class, QueueEnd::Front);
         }
-        for ghost in 0..self.ghosts.len() {
-            if self.is_full() {
+    }
+
+    /// Tries each ghost as the next call. A ghost is never marked as taken, so it can recur.
+    fn extend_by_ghosts(&mut self, from: Configuration, counter: &mut StepCounter) {
+        for &class in self.ghosts {
+            if self.is_out_of_memory() {
                 return;
             }
-            let bytes_before = self.spec_cache.heap_bytes();
-            self.follow(key, self.ghosts[ghost], open, slot, false);
-            let new_bytes = self.spec_cache.heap_bytes() - bytes_before;
+
+            let bytes_before = self.spec.heap_bytes();
+            self.apply(from, class, QueueEnd::Front);
+            let new_bytes = self.spec.heap_bytes() - bytes_before;
             counter.steps += 1 + (new_bytes / GHOST_BYTES_PER_STEP) as u64;
         }
-        for at in 0..self.opens.len() {
-            if self.is_full() {
+    }
+
+    /// Tries the first untaken open call of each class as the next call.
+    fn extend_by_open_calls(&mut self, from: Configuration, counter: &mut StepCounter) {
+        for index in 0..self.open_classes.len() {
+            if self.is_out_of_memory() {
                 return;
             }
-            let OpenClass { class, positions } = &self.opens[at];
-            let class = *class;
-            let position =
-                positions.iter().copied().find(|&position| !self.sets.contains(open, position));
-            if let Some(position) = position
-                && self.spec_cache.step(key.state, class) != Next::Nowhere
-            {
-                let open = self.sets.with(open, position);
-                self.follow(key, class, open, slot, true);
-            }
             counter.steps += 1;
+
+            let class = self.open_classes[index].class;
+            let mut positions = self.open_classes[index].positions.iter().copied();
+            let untaken = positions.find(|&position| !self.open_sets.contains(from.open, position));
+            if let Some(position) = untaken
+                && self.spec.fits(from.key.state, class)
+            {
+                // Configurations with fewer open calls go first, because they often make this
+                // one redundant.
+                let open = self.open_sets.with(from.open, position);
+                self.apply(Configuration { open, ..from }, class, QueueEnd::Back);
+            }
         }
     }
 
-    /// Adds the configurations after a call of `class`, which `key.taken` contains already.
-    fn follow(&mut self, key: Key, class: u32, open: OpenSet, slot: Slots, by_open: bool) {
-        let next = self.spec_cache.step(key.state, class);
+    /// Applies a call of `class` to the state of `from`, and records each outcome. The caller has
+    /// already marked the call as taken.
+    fn apply(&mut self, from: Configuration, class: ClassId, end: QueueEnd) {
+        let successors = self.spec.step(from.key.state, class);
         let mut choice = 0;
-        while let Some(state) = self.spec_cache.choose(next, choice) {
-            self.reach(Key { state, ..key }, open, slot, by_open);
+        while let Some(state) = self.spec.successor(successors, choice) {
+            let key = Key { state, ..from.key };
+            self.reach(Configuration { key, ..from }, end);
             choice += 1;
         }
     }
 
-    fn reach(&mut self, mut key: Key, open: OpenSet, slot: Slots, by_open: bool) {
-        key.taken |= self.fitting_reads(key.state);
-        if key.taken & slot != 0 {
-            self.survivors.insert(&self.sets, Key { taken: key.taken & !slot, ..key }, open);
-        } else if self.reached.insert(&self.sets, key, open) {
-            // Configurations with fewer open calls often make the others redundant.
-            if by_open {
-                self.queue.push_back((key, open));
-            } else {
-                self.queue.push_front((key, open));
+    /// Records a configuration as a survivor, or queues it to be extended.
+    fn reach(&mut self, configuration: Configuration, end: QueueEnd) {
+        let Configuration { mut key, open } = configuration;
+
+        // A read leaves the state unchanged, so taking it early never rules out a valid order.
+        key.taken |= self.reads_that_fit(key.state);
+        debug_assert_eq!(key.taken & !self.pending, 0, "a taken call is not pending");
+
+        // A survivor forgets the returning call, whose slot is about to be reused.
+        if key.taken & self.returning != 0 {
+            key.taken &= !self.returning;
+            self.survivors.insert(&self.open_sets, key, open);
+            return;
+        }
+
+        let is_new = self.reached.insert(&self.open_sets, key, open);
+        if is_new {
+            match end {
+                QueueEnd::Front => self.queue.push_front(Configuration { key, open }),
+                QueueEnd::Back => self.queue.push_back(Configuration { key, open }),
             }
         }
     }
 
-    fn fitting_reads(&mut self, state: u32) -> Slots {
+    /// Returns the pending reads that can have returned their result in `state`.
+    fn reads_that_fit(&mut self, state: StateId) -> SlotSet {
         if self.pending_reads == 0 {
             return 0;
         }
-        if let Some(&fitting) = self.fitting.get(&state) {
-            return fitting;
+        if let Some(&cached) = self.fitting_reads.get(&state) {
+            return cached;
         }
+
         let mut fitting = 0;
-        let mut rest = self.pending_reads;
-        while rest != 0 {
-            let slot = rest.trailing_zeros() as usize;
-            rest &= rest - 1;
-            if self.spec_cache.step(state, self.slots[slot].class) != Next::Nowhere {
+        for slot in slots_in(self.pending_reads) {
+            if self.spec.fits(state, self.slots[slot].class) {
                 fitting |= 1 << slot;
             }
         }
-        self.fitting.insert(state, fitting);
+        self.fitting_reads.insert(state, fitting);
         fitting
     }
+}
+
+fn contains(set: SlotSet, slot: u8) -> bool {
+    set & (1 << slot) != 0
+}
+
+/// Iterates over the slots of a set in ascending order.
+fn slots_in(mut set: SlotSet) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        if set == 0 {
+            return None;
+        }
+        let lowest = set.trailing_zeros() as usize;
+        // Subtracting 1 flips the lowest set bit and the zeros below it, so this clears that bit.
+        set &= set - 1;
+        Some(lowest)
+    })
 }

@@ -1,4 +1,22 @@
 //! The history of one object, in the form that the engines read.
+//!
+//! The engines look at each call many times, so the calls are sorted and numbered once. Two more
+//! things are computed in advance:
+//!
+//! - A *class* is a set of calls that differ only in their times: they have the same result, and
+//!   operations that are equal or that [`Spec::class`] declares interchangeable. The effect of a
+//!   call on a state depends only on its class, so the effect can be cached.
+//! - A call's *twin* is an overlapping call of the same class that was invoked no later and
+//!   returned no later. If a valid order has the call before its twin, the order remains valid when
+//!   the two are exchanged. The engines therefore always take the twin first.
+//!
+//! For example, if A, B and C all write 1, only one of their six orders is tried:
+//!
+//! ```text
+//! A  [-----------]
+//! B     [-----------]      the twin of B is A
+//! C        [-----------]   the twin of C is B
+//! ```
 
 use std::collections::HashMap;
 
@@ -6,115 +24,174 @@ use crate::call::Call;
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
-/// Marks the end of a list.
-pub(super) const NONE: u32 = u32::MAX;
+/// An index into [`ObjectHistory::calls`].
+pub(super) type CallId = u32;
+/// An index into [`ObjectHistory::classes`].
+pub(super) type ClassId = u32;
 
-/// Call in the form that the engines read.
+/// The absence of a call. An `Option` would double the size of an id in the engines' tables.
+pub(super) const NO_CALL: CallId = CallId::MAX;
+/// The return time of an open call, which is a call that never returned.
+pub(super) const NEVER: u64 = u64::MAX;
+
+/// Maximum number of earlier calls that are examined to find a twin. A missed twin only costs time.
+const TWIN_CANDIDATES_MAX: usize = 16;
+
+/// A call, reduced to what the engines need.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PreparedCall {
-    /// Index into [`ObjectHistory::classes`]. Calls of one class differ only in their times.
-    pub class: u32,
+    pub class: ClassId,
+    /// The time of the invocation.
     pub invoke: u64,
-    /// `u64::MAX`: the call never returned.
+    /// The time of the return, or [`NEVER`].
     pub complete: u64,
-    /// Whether the call never changes the state, so that it can be taken as soon as it fits.
-    pub read: bool,
-    /// Call of the same class that can be taken first, or [`NONE`].
-    pub before: u32,
-    /// Index in the caller's slice.
+    /// True if the call never changes the state.
+    pub is_read: bool,
+    /// The call that must be taken before this one, or [`NO_CALL`].
+    pub twin: CallId,
+    /// The position of the call in the caller's slice.
     pub index: u32,
 }
 
-/// Operation, with its result if that is known.
+impl PreparedCall {
+    pub fn is_open(&self) -> bool {
+        self.complete == NEVER
+    }
+}
+
+/// The operation that represents a class, and its result if that is known.
 pub(super) type Class<'a, S> = (&'a <S as Spec>::Op, Option<&'a <S as Spec>::Ret>);
 
-/// History of one object, with its calls sorted by invocation. Reads that never returned are left
-/// out, because they prove nothing.
+/// The history of one object.
+///
+/// Invariants:
+/// - Ids ascend with the time of invocation, so an engine can stop scanning at the first call that
+///   was invoked too late.
+/// - No call returns before it is invoked. Such a history is rejected before it gets here.
+/// - No read is open. A read that never returned has no effect and proves nothing.
+/// - A twin has a lower id than its call, so calls never wait for each other in a cycle.
 pub(super) struct ObjectHistory<'a, S: Spec> {
     pub calls: Vec<PreparedCall>,
     pub classes: Vec<Class<'a, S>>,
-    /// Calls that returned, in the order of their returns.
-    pub returns: Vec<u32>,
-    pub opens: Vec<u32>,
+    /// The calls that returned, in the order of their returns.
+    pub returns: Vec<CallId>,
+    /// The open calls, in the order of their invocations.
+    pub opens: Vec<CallId>,
 }
-
-/// Maximum number of earlier calls of the same class that a call is compared with.
-const TWINS_LOOKED_AT_MAX: usize = 16;
 
 impl<'a, S: Spec> ObjectHistory<'a, S> {
+    /// Prepares calls that may be in any order.
     pub fn new(spec: &S, history: &[&'a Call<S::Op, S::Ret>]) -> Self {
-        let mut classes = Vec::new();
-        let mut class_of: HashMap<Class<'a, S>, u32, FastHash> = HashMap::default();
-        let mut merged: HashMap<(u32, Option<&S::Ret>), u32, FastHash> = HashMap::default();
-        let mut reads = Vec::new();
+        let mut classifier = Classifier::new(spec);
         let mut calls = Vec::with_capacity(history.len());
-        for (index, call) in history.iter().enumerate() {
-            let key = (&call.op, call.result.as_ref());
-            let new_class = || {
-                classes.push(key);
-                reads.push(spec.is_read_only(key.0, key.1));
-                classes.len() as u32 - 1
-            };
-            let class = match spec.class(key.0, key.1) {
-                Some(number) => *merged.entry((number, key.1)).or_insert_with(new_class),
-                None => *class_of.entry(key).or_insert_with(new_class),
-            };
-            let read = reads[class as usize];
-            let complete = call.complete.unwrap_or(u64::MAX);
-            if read && complete == u64::MAX {
-                continue;
-            }
-            calls.push(PreparedCall {
+        for (index, &call) in history.iter().enumerate() {
+            let class = classifier.classify(call);
+            let prepared = PreparedCall {
                 class,
                 invoke: call.invoke,
-                complete,
-                read,
-                before: NONE,
+                complete: call.complete.unwrap_or(NEVER),
+                is_read: classifier.is_read[class as usize],
+                twin: NO_CALL,
                 index: index as u32,
-            });
+            };
+            if prepared.is_read && prepared.is_open() {
+                continue;
+            }
+            calls.push(prepared);
         }
+
         calls.sort_by_key(|call| (call.invoke, call.complete, call.index));
+        Self::from_sorted(calls, classifier.classes)
+    }
+
+    /// Returns the history of the `kept` calls, which must ascend. The calls get new ids, and the
+    /// classes keep theirs.
+    pub fn part(&self, kept: &[CallId]) -> Self {
+        let calls = kept.iter().map(|&id| *self.call(id)).collect();
+        Self::from_sorted(calls, self.classes.clone())
+    }
+
+    pub fn call(&self, id: CallId) -> &PreparedCall {
+        &self.calls[id as usize]
+    }
+
+    fn from_sorted(mut calls: Vec<PreparedCall>, classes: Vec<Class<'a, S>>) -> Self {
         link_twins(&mut calls, classes.len());
-        Self::of(calls, classes)
-    }
 
-    /// Returns the history with these calls only, given in the order of their invocations.
-    pub fn part(&self, kept: &[u32]) -> Self {
-        let mut calls: Vec<PreparedCall> = kept.iter().map(|&call| *self.call(call)).collect();
-        link_twins(&mut calls, self.classes.len());
-        Self::of(calls, self.classes.clone())
-    }
+        let mut returns = Vec::new();
+        let mut opens = Vec::new();
+        for (id, call) in calls.iter().enumerate() {
+            debug_assert!(id == 0 || calls[id - 1].invoke <= call.invoke, "calls are not sorted");
+            debug_assert!(call.invoke <= call.complete, "call {id} returns before its invocation");
+            if call.is_open() {
+                debug_assert!(!call.is_read, "call {id} is an open read");
+                opens.push(id as CallId);
+            } else {
+                returns.push(id as CallId);
+            }
+        }
+        returns.sort_by_key(|&id| (calls[id as usize].complete, id));
 
-    fn of(calls: Vec<PreparedCall>, classes: Vec<Class<'a, S>>) -> Self {
-        let (mut returns, opens): (Vec<u32>, Vec<u32>) =
-            (0..calls.len() as u32).partition(|&call| calls[call as usize].complete != u64::MAX);
-        returns.sort_by_key(|&call| (calls[call as usize].complete, call));
         Self { calls, classes, returns, opens }
-    }
-
-    pub fn call(&self, call: u32) -> &PreparedCall {
-        &self.calls[call as usize]
     }
 }
 
-/// Links each call to one of its class that was invoked earlier and returned no later.
-///
-/// If an order explains the history with the later call first, it still does after the two are
-/// exchanged. So the engines need only try orders that keep the links.
+/// Sets the twin of each call. The calls must be sorted by invocation.
 fn link_twins(calls: &mut [PreparedCall], class_count: usize) {
-    let mut earlier: Vec<Vec<u32>> = vec![Vec::new(); class_count];
-    for call in 0..calls.len() {
-        let PreparedCall { class, invoke, complete, read, .. } = calls[call];
-        // Reads are taken as soon as they fit, and a link would delay them.
-        if read {
+    let mut earlier_by_class: Vec<Vec<CallId>> = vec![Vec::new(); class_count];
+    for id in 0..calls.len() {
+        let call = calls[id];
+        // Reads are taken as soon as they fit, and waiting for a twin would delay them.
+        if call.is_read {
             continue;
         }
-        let twins = &mut earlier[class as usize];
-        let found = twins.iter().rev().take(TWINS_LOOKED_AT_MAX).copied().find(|&twin| {
-            let twin = &calls[twin as usize];
-            twin.complete <= complete && twin.complete >= invoke
-        });
-        calls[call].before = found.unwrap_or(NONE);
-        twins.push(call as u32);
+
+        let earlier = &mut earlier_by_class[call.class as usize];
+        let mut candidates = earlier.iter().copied().rev().take(TWIN_CANDIDATES_MAX);
+        let duration = call.invoke..=call.complete;
+        let twin = candidates.find(|&other| duration.contains(&calls[other as usize].complete));
+        calls[id].twin = twin.unwrap_or(NO_CALL);
+        earlier.push(id as CallId);
+    }
+}
+
+/// The classes that have been found so far. The first call of a class represents the class.
+struct Classifier<'p, 'a, S: Spec> {
+    spec: &'p S,
+    classes: Vec<Class<'a, S>>,
+    /// For each class, true if its calls never change the state.
+    is_read: Vec<bool>,
+    /// The classes of equal operations.
+    by_operation: HashMap<Class<'a, S>, ClassId, FastHash>,
+    /// The classes of interchangeable operations, by the number from [`Spec::class`] and result.
+    by_number: HashMap<(u32, Option<&'a S::Ret>), ClassId, FastHash>,
+}
+
+impl<'p, 'a, S: Spec> Classifier<'p, 'a, S> {
+    fn new(spec: &'p S) -> Self {
+        Self {
+            spec,
+            classes: Vec::new(),
+            is_read: Vec::new(),
+            by_operation: HashMap::default(),
+            by_number: HashMap::default(),
+        }
+    }
+
+    /// Returns the class of a call, and creates the class if the call is the first of its kind.
+    fn classify(&mut self, call: &'a Call<S::Op, S::Ret>) -> ClassId {
+        let op = &call.op;
+        let ret = call.result.as_ref();
+        let unused_id = self.classes.len() as ClassId;
+        let id = match self.spec.class(op, ret) {
+            Some(number) => *self.by_number.entry((number, ret)).or_insert(unused_id),
+            None => *self.by_operation.entry((op, ret)).or_insert(unused_id),
+        };
+
+        if id == unused_id {
+            self.classes.push((op, ret));
+            self.is_read.push(self.spec.is_read_only(op, ret));
+        }
+        id
     }
 }

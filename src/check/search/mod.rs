@@ -1,9 +1,16 @@
 //! Decides whether a history of calls is linearizable: whether each call can have taken effect at
-//! one instant between its invocation and its return.
+//! one instant between its invocation and its return (Herlihy & Wing 1990, *Linearizability: a
+//! correctness condition for concurrent objects*).
 //!
-//! A history is split by key, because it is linearizable if and only if each key's part is (Horn &
-//! Kroening 2015, *Faster linearizability checking via P-compositionality*). Nothing here reads a
-//! clock. In reading order:
+//! The check searches for a *valid order* of the calls. In such an order, the specification allows
+//! each result, and a call that returned before another was invoked comes first. The order contains
+//! every call that returned, and any of the calls that did not. An *engine* is an algorithm for
+//! this search. No engine reads a clock.
+//!
+//! A history of many objects is split by key, because it is linearizable if and only if each key's
+//! part is (Horn & Kroening 2015, *Faster linearizability checking via P-compositionality*).
+//!
+//! This file has the entry points and their results. The other files, in reading order:
 //!
 //! - `history`: the form in which the engines read the calls
 //! - `cached_spec`: numbers the states of a specification, and computes each step once
@@ -33,6 +40,94 @@ pub use race::Engines;
 
 use crate::call::Call;
 use crate::spec::Spec;
+
+/// The reason why an empty history does not pass: it says nothing about the system under test.
+const NO_CALLS: &str = "there are no operations to check";
+
+/// Checks the history of one object against a [`Model`](crate::Model) in its initial state, or
+/// against a [`Spec`]. The calls may be in any order. The result for no calls is `Unknown`.
+pub fn check<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Budget) -> CheckResult {
+    check_with(spec, calls, budget, Engines::Race)
+}
+
+/// Checks like [`check`], with engines of the caller's choice. Tests compare the engines.
+pub fn check_with<S: Spec>(
+    spec: &S,
+    calls: &[Call<S::Op, S::Ret>],
+    budget: &Budget,
+    engines: Engines,
+) -> CheckResult {
+    if calls.is_empty() {
+        return CheckResult::Unknown(NO_CALLS.to_owned());
+    }
+    let calls: Vec<&Call<S::Op, S::Ret>> = calls.iter().collect();
+    race::check_object(spec, &calls, budget, engines)
+}
+
+/// Checks a history of many objects, each separately, on all threads of the current rayon pool.
+///
+/// `split` returns the key and call of an item. `spec` receives a key with its calls, and returns
+/// the model of that object. The earliest violation is returned.
+pub fn check_keys<'h, T, K, S, F, M>(
+    history: &'h [T],
+    split: F,
+    spec: M,
+    budget: &Budget,
+) -> CheckResult
+where
+    T: Sync,
+    K: Ord + fmt::Display + Sync,
+    S: Spec,
+    S::Op: 'h,
+    S::Ret: 'h,
+    F: Fn(&'h T) -> (K, &'h Call<S::Op, S::Ret>),
+    M: Fn(&K, &[&Call<S::Op, S::Ret>]) -> S + Sync,
+{
+    if history.is_empty() {
+        return CheckResult::Unknown(NO_CALLS.to_owned());
+    }
+
+    let mut parts = BTreeMap::new();
+    for (index, item) in history.iter().enumerate() {
+        let (key, call) = split(item);
+        let part = parts.entry(key).or_insert_with(Part::new);
+        part.calls.push(call);
+        part.indexes.push(index);
+    }
+    let parts: Vec<_> = parts.into_iter().collect();
+
+    let results = parts.par_iter().map(|(key, part)| {
+        let spec = spec(key, &part.calls);
+        let mut result = race::check_object(&spec, &part.calls, budget, Engines::Race);
+        match &mut result {
+            CheckResult::NotLinearizable(violation) => part.locate(violation, key.to_string()),
+            CheckResult::Unknown(reason) if parts.len() > 1 => *reason = format!("{key}: {reason}"),
+            CheckResult::Unknown(_) | CheckResult::Linearizable => {}
+        }
+        result
+    });
+    worst(results.collect::<Vec<_>>())
+}
+
+/// Combines the results of several checks. Returns the earliest violation if there is one, and
+/// otherwise the first unknown result.
+pub fn worst(verdicts: impl IntoIterator<Item = CheckResult>) -> CheckResult {
+    let mut worst = CheckResult::Linearizable;
+    for verdict in verdicts {
+        let is_worse = match (&verdict, &worst) {
+            (CheckResult::NotLinearizable(new), CheckResult::NotLinearizable(old)) => {
+                new.at < old.at
+            }
+            (CheckResult::NotLinearizable(_), _) => true,
+            (CheckResult::Unknown(_), _) => worst.is_linearizable(),
+            (CheckResult::Linearizable, _) => false,
+        };
+        if is_worse {
+            worst = verdict;
+        }
+    }
+    worst
+}
 
 /// Result of a check. `Unknown` is never a pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,105 +191,24 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// Checks the history of one object against a [`Model`](crate::Model) in its initial state, or
-/// against a [`Spec`]. The calls may be in any order. The result for no calls is `Unknown`.
-pub fn check<S: Spec>(spec: &S, calls: &[Call<S::Op, S::Ret>], budget: &Budget) -> CheckResult {
-    check_with(spec, calls, budget, Engines::Race)
+/// The calls on one key.
+struct Part<'h, O, R> {
+    calls: Vec<&'h Call<O, R>>,
+    /// The index of each call in the whole history.
+    indexes: Vec<usize>,
 }
 
-/// Checks like [`check`], with engines of the caller's choice. Tests compare the engines.
-pub fn check_with<S: Spec>(
-    spec: &S,
-    calls: &[Call<S::Op, S::Ret>],
-    budget: &Budget,
-    engines: Engines,
-) -> CheckResult {
-    if calls.is_empty() {
-        return CheckResult::Unknown("there are no operations to check".to_owned());
+impl<O, R> Part<'_, O, R> {
+    fn new() -> Self {
+        Self { calls: Vec::new(), indexes: Vec::new() }
     }
-    let calls: Vec<&Call<S::Op, S::Ret>> = calls.iter().collect();
-    race::check_object(spec, &calls, budget, engines)
-}
 
-/// Checks a history of many objects, each separately, on all threads of the current rayon pool.
-///
-/// `split` returns the key and call of an item. `spec` receives a key with its calls, and returns
-/// the model of that object. The earliest violation is returned.
-pub fn check_keys<'h, T, K, S, F, M>(
-    history: &'h [T],
-    split: F,
-    spec: M,
-    budget: &Budget,
-) -> CheckResult
-where
-    T: Sync,
-    K: Ord + fmt::Display + Sync,
-    S: Spec,
-    S::Op: 'h,
-    S::Ret: 'h,
-    F: Fn(&'h T) -> (K, &'h Call<S::Op, S::Ret>),
-    M: Fn(&K, &[&Call<S::Op, S::Ret>]) -> S + Sync,
-{
-    if history.is_empty() {
-        return CheckResult::Unknown("there are no operations to check".to_owned());
+    /// Makes a violation of this part refer to the whole history.
+    fn locate(&self, violation: &mut Counterexample, key: String) {
+        violation.key = Some(key);
+        violation.call = self.indexes[violation.call];
+        for call in &mut violation.calls {
+            *call = self.indexes[*call];
+        }
     }
-    let mut parts: BTreeMap<K, Part<'h, S>> = BTreeMap::new();
-    for (index, item) in history.iter().enumerate() {
-        let (key, call) = split(item);
-        let part = parts.entry(key).or_default();
-        part.0.push(index);
-        part.1.push(call);
-    }
-    let parts: Vec<_> = parts.into_iter().collect();
-    let verdicts: Vec<CheckResult> = parts
-        .par_iter()
-        .map(|(key, (indexes, calls))| {
-            let spec = spec(key, calls);
-            match race::check_object(&spec, calls, budget, Engines::Race) {
-                CheckResult::NotLinearizable(mut violation) => {
-                    violation.key = Some(key.to_string());
-                    violation.call = indexes[violation.call];
-                    violation.calls.iter_mut().for_each(|call| *call = indexes[*call]);
-                    CheckResult::NotLinearizable(violation)
-                }
-                CheckResult::Unknown(reason) if parts.len() > 1 => {
-                    CheckResult::Unknown(format!("{key}: {reason}"))
-                }
-                result @ (CheckResult::Linearizable | CheckResult::Unknown(_)) => result,
-            }
-        })
-        .collect();
-    worst(verdicts)
-}
-
-/// Calls of one object, with their indexes in the whole history.
-type Part<'h, S> = (Vec<usize>, Vec<&'h Call<<S as Spec>::Op, <S as Spec>::Ret>>);
-
-/// Combines the results of all parts: a violation beats unknown, unknown beats linearizable, and
-/// the earliest violation wins.
-pub fn worst(verdicts: impl IntoIterator<Item = CheckResult>) -> CheckResult {
-    let mut worst = CheckResult::Linearizable;
-    for verdict in verdicts {
-        worst = match (worst, verdict) {
-            (CheckResult::NotLinearizable(a), CheckResult::NotLinearizable(b)) => {
-                CheckResult::NotLinearizable(if b.at < a.at { b } else { a })
-            }
-            (
-                CheckResult::NotLinearizable(a),
-                CheckResult::Linearizable | CheckResult::Unknown(_),
-            ) => CheckResult::NotLinearizable(a),
-            (
-                CheckResult::Linearizable | CheckResult::Unknown(_),
-                CheckResult::NotLinearizable(b),
-            ) => CheckResult::NotLinearizable(b),
-            (CheckResult::Unknown(reason), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
-                CheckResult::Unknown(reason)
-            }
-            (
-                CheckResult::Linearizable,
-                verdict @ (CheckResult::Linearizable | CheckResult::Unknown(_)),
-            ) => verdict,
-        };
-    }
-    worst
 }

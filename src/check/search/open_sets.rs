@@ -1,164 +1,207 @@
-//! Interns the sets of open calls that a search has taken.
+//! The sets of open calls that a search has taken, and the pruning that they allow.
 //!
-//! An open call never has to take effect. If two paths reach the same state with the same returned
-//! calls, and one took a subset of the other's open calls, it dominates the other, which is pruned.
-//! This keeps histories with many timed-out calls tractable.
+//! An *open* call never returned, so it may take effect at any later time, or never. With `n` open
+//! calls, a search could reach the same point with 2ⁿ different sets of them taken. Most of those
+//! sets are redundant: a path that has taken fewer open calls can still do everything that a path
+//! with more of them can do. The smaller set *dominates* the larger one.
+//!
+//! For example, suppose that the open calls A and B write 1 and 2. The state 2 is reached by taking
+//! A and B, and also by taking only B. The set {B} dominates {A, B}, because A remains available to
+//! explain a later read of 1.
+//!
+//! [`OpenSets`] stores the sets, and [`MinimalSets`] remembers those that are not dominated.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::hash::Hash;
 
 use crate::hash::FastHash;
 
-/// The id of an interned set. The empty set is 0.
+/// A position in the history's list of open calls.
+pub(super) type OpenPosition = u32;
+/// The id of a set of open calls in [`OpenSets`].
 pub(super) type OpenSet = u32;
+/// The id of the empty set.
 pub(super) const EMPTY: OpenSet = 0;
 
+const WORD_BITS: usize = u64::BITS as usize;
+
+/// A store of immutable sets of open calls.
+///
+/// Each distinct set is stored once, so sets are copied and compared by id. All bitmaps have the
+/// same length, with one bit for each open call of the history.
 pub(super) struct OpenSets {
-    sets: Vec<Box<[u64]>>,
-    number_of: HashMap<Box<[u64]>, OpenSet, FastHash>,
-    with: HashMap<(OpenSet, u32), OpenSet, FastHash>,
+    /// The bitmap of each set, by id.
+    bitmaps: Vec<Box<[u64]>>,
+    /// The inverse of `bitmaps`.
+    ids: HashMap<Box<[u64]>, OpenSet, FastHash>,
+    /// The cached results of [`with`](Self::with).
+    additions: HashMap<(OpenSet, OpenPosition), OpenSet, FastHash>,
 }
 
 impl OpenSets {
-    /// Creates a store for sets of elements below `universe`.
-    pub fn new(universe: usize) -> Self {
-        let empty: Box<[u64]> = vec![0; universe.div_ceil(64)].into();
+    /// Creates a store that contains only the empty set.
+    pub fn new(open_call_count: usize) -> Self {
+        let empty: Box<[u64]> = vec![0; open_call_count.div_ceil(WORD_BITS)].into();
         Self {
-            sets: vec![empty.clone()],
-            number_of: HashMap::from_iter([(empty, EMPTY)]),
-            with: HashMap::default(),
+            bitmaps: vec![empty.clone()],
+            ids: HashMap::from_iter([(empty, EMPTY)]),
+            additions: HashMap::default(),
         }
     }
 
-    /// Estimates the memory of the sets so far. Each has a bit for every open call, twice.
+    /// Returns the set that has one more call. An open call takes effect at most once, so `set`
+    /// must not contain the call yet.
+    pub fn with(&mut self, set: OpenSet, call: OpenPosition) -> OpenSet {
+        debug_assert!(!self.contains(set, call), "open call {call} is taken twice");
+        if let Some(&cached) = self.additions.get(&(set, call)) {
+            return cached;
+        }
+
+        let mut bitmap = self.bitmaps[set as usize].clone();
+        bitmap[call as usize / WORD_BITS] |= 1 << (call as usize % WORD_BITS);
+        let larger = self.intern(bitmap);
+        self.additions.insert((set, call), larger);
+        larger
+    }
+
+    pub fn contains(&self, set: OpenSet, call: OpenPosition) -> bool {
+        let word = self.bitmaps[set as usize][call as usize / WORD_BITS];
+        word & (1 << (call as usize % WORD_BITS)) != 0
+    }
+
+    /// Estimates the memory of the store, which has each bitmap in `bitmaps` and in `ids`.
     pub fn bytes(&self) -> usize {
-        2 * self.sets.len() * size_of_val(&*self.sets[0])
+        2 * self.bitmaps.len() * size_of_val(&*self.bitmaps[EMPTY as usize])
     }
 
-    pub fn contains(&self, set: OpenSet, element: u32) -> bool {
-        self.sets[set as usize][element as usize / 64] & (1 << (element % 64)) != 0
-    }
-
-    pub fn with(&mut self, set: OpenSet, element: u32) -> OpenSet {
-        if let Some(&number) = self.with.get(&(set, element)) {
-            return number;
+    /// Returns the id of a bitmap, and stores the bitmap if it is new.
+    fn intern(&mut self, bitmap: Box<[u64]>) -> OpenSet {
+        if let Some(&id) = self.ids.get(&bitmap) {
+            return id;
         }
-        let mut larger = self.sets[set as usize].clone();
-        larger[element as usize / 64] |= 1 << (element % 64);
-        let number = match self.number_of.get(&larger) {
-            Some(&number) => number,
-            None => {
-                let number = self.sets.len() as OpenSet;
-                self.sets.push(larger.clone());
-                self.number_of.insert(larger, number);
-                number
-            }
-        };
-        self.with.insert((set, element), number);
-        number
+
+        let id = self.bitmaps.len() as OpenSet;
+        self.bitmaps.push(bitmap.clone());
+        self.ids.insert(bitmap, id);
+        debug_assert_eq!(self.ids.len(), self.bitmaps.len(), "each set has exactly one id");
+        id
     }
 
     /// Returns whether `large` contains all of `small`.
-    pub fn is_subset(&self, small: OpenSet, large: OpenSet) -> bool {
-        small == large
-            || small == EMPTY
-            || self.sets[small as usize]
-                .iter()
-                .zip(&self.sets[large as usize])
-                .all(|(s, l)| s & !l == 0)
+    fn is_subset(&self, small: OpenSet, large: OpenSet) -> bool {
+        if small == large || small == EMPTY {
+            return true;
+        }
+        let small = &self.bitmaps[small as usize];
+        let large = &self.bitmaps[large as usize];
+        small.iter().zip(large).all(|(small_word, large_word)| small_word & !large_word == 0)
     }
 }
 
-/// The minimal sets with which each key was reached. No set is a subset of another.
-pub(super) struct SmallestSets<K> {
-    first: HashMap<K, u32, FastHash>,
+/// The sets of open calls with which a search has reached each of its points, or *keys*.
+///
+/// Each key has at least one set, and none of its sets dominates another. A search may have
+/// millions of keys, so their sets form linked lists within one vector, which avoids an allocation
+/// for each key.
+pub(super) struct MinimalSets<K> {
+    /// The index of each key's first link.
+    heads: HashMap<K, u32, FastHash>,
+    /// The links of all lists. A link that is removed from its list stays in the vector.
     links: Vec<Link>,
 }
 
+#[derive(Clone, Copy)]
 struct Link {
     set: OpenSet,
+    /// The index of the next link, or [`END`].
     next: u32,
 }
 
+/// The end of a list.
 const END: u32 = u32::MAX;
 
-impl<K: Eq + std::hash::Hash + Copy> SmallestSets<K> {
+impl<K: Eq + Hash + Copy> MinimalSets<K> {
     pub fn new() -> Self {
-        Self { first: HashMap::default(), links: Vec::new() }
+        Self { heads: HashMap::default(), links: Vec::new() }
     }
 
-    pub fn clear(&mut self) {
-        self.first.clear();
-        self.links.clear();
-    }
-
-    /// Returns the number of sets that were added since the last [`clear`](Self::clear).
-    pub fn len(&self) -> usize {
-        self.links.len()
-    }
-
-    /// Adds a set unless the key has a subset of it already, and returns whether it was added.
-    /// Supersets of the new set are removed.
+    /// Records that `key` was reached with `set`. Returns false if that is redundant, because the
+    /// key already has the same set or one that dominates it.
     pub fn insert(&mut self, sets: &OpenSets, key: K, set: OpenSet) -> bool {
-        let fresh = self.links.len() as u32;
-        let first = match self.first.entry(key) {
-            std::collections::hash_map::Entry::Vacant(vacant) => {
-                vacant.insert(fresh);
+        let new_index = self.links.len() as u32;
+        let head = match self.heads.entry(key) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                new.insert(new_index);
                 self.links.push(Link { set, next: END });
                 return true;
             }
-            std::collections::hash_map::Entry::Occupied(occupied) => occupied.into_mut(),
         };
-        let mut at = *first;
-        while at != END {
-            if sets.is_subset(self.links[at as usize].set, set) {
-                return false;
-            }
-            at = self.links[at as usize].next;
+        debug_assert!(*head < new_index, "a key has no set");
+
+        if list(&self.links, *head).any(|known| sets.is_subset(known, set)) {
+            return false;
         }
-        let mut at = *first;
+
+        // Unlink the sets that the new one dominates.
         let mut previous = END;
-        while at != END {
-            let next = self.links[at as usize].next;
-            if sets.is_subset(set, self.links[at as usize].set) {
-                match previous {
-                    END => *first = next,
-                    previous => self.links[previous as usize].next = next,
-                }
+        let mut index = *head;
+        while index != END {
+            let link = self.links[index as usize];
+            if !sets.is_subset(set, link.set) {
+                previous = index;
+            } else if previous == END {
+                *head = link.next;
             } else {
-                previous = at;
+                self.links[previous as usize].next = link.next;
             }
-            at = next;
+            index = link.next;
         }
-        self.links.push(Link { set, next: *first });
-        *first = fresh;
+
+        self.links.push(Link { set, next: *head });
+        *head = new_index;
         true
+    }
+
+    /// Returns whether a set that was inserted for `key` has not been dominated since.
+    pub fn is_still_minimal(&self, key: K, set: OpenSet) -> bool {
+        // Nothing is smaller than the empty set, so the lookup can be skipped.
+        if set == EMPTY {
+            return true;
+        }
+        let Some(&head) = self.heads.get(&key) else { return false };
+        list(&self.links, head).any(|known| known == set)
     }
 
     /// Calls `visit` with every key and each of its sets.
     pub fn for_each(&self, mut visit: impl FnMut(K, OpenSet)) {
-        for (&key, &first) in &self.first {
-            let mut at = first;
-            while at != END {
-                let link = &self.links[at as usize];
-                visit(key, link.set);
-                at = link.next;
+        for (&key, &head) in &self.heads {
+            for set in list(&self.links, head) {
+                visit(key, set);
             }
         }
     }
 
-    /// Returns whether an added set is still there: no subset has replaced it.
-    pub fn holds(&self, key: K, set: OpenSet) -> bool {
-        if set == EMPTY {
-            return true;
-        }
-        let mut at = self.first.get(&key).copied().unwrap_or(END);
-        while at != END {
-            let link = &self.links[at as usize];
-            if link.set == set {
-                return true;
-            }
-            at = link.next;
-        }
-        false
+    /// Returns the number of sets that occupy memory, which includes the dominated ones.
+    pub fn len(&self) -> usize {
+        self.links.len()
     }
+
+    pub fn clear(&mut self) {
+        self.heads.clear();
+        self.links.clear();
+    }
+}
+
+/// Iterates over the sets of the list that begins at `index`.
+fn list(links: &[Link], mut index: u32) -> impl Iterator<Item = OpenSet> {
+    std::iter::from_fn(move || {
+        if index == END {
+            return None;
+        }
+        let link = links[index as usize];
+        index = link.next;
+        Some(link.set)
+    })
 }
