@@ -6,7 +6,8 @@
 //!
 //! The appends between two gets can have very many orders. However, a string that is not a prefix
 //! of any get's result cannot be observed before the next put, so all such strings share one state,
-//! [`KvState::Unseen`].
+//! [`KvState::Unseen`]. For example, if the only get returned "abc", then "", "a", "ab" and "abc"
+//! are distinct states, while "b", "ba" and "ac" are all the same one.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -17,40 +18,131 @@ use crate::call::Call;
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
+/// An operation on one key of a key-value store.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum KvOp {
+    /// Reads the whole string.
+    Get,
+    /// Replaces the string.
+    Put(Arc<str>),
+    /// Adds a suffix to the string.
+    Append(Arc<str>),
+}
+
+/// Result of an operation. Puts and appends return nothing.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum KvRet {
+    /// The string that a get returned.
+    Got(Text),
+    /// A put or append was acknowledged.
+    Done,
+}
+
+/// The string of a key, as far as the history can tell.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub enum KvState {
+    Text(Text),
+    /// Any string that is not a prefix of a get's result.
+    Unseen,
+}
+
+impl fmt::Debug for KvState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            KvState::Text(text) => write!(f, "{text:?}"),
+            KvState::Unseen => f.write_str("a string that is not a prefix of any result of a get"),
+        }
+    }
+}
+
+/// Specification of one key of a key-value store, whose text is initially empty.
+#[derive(Clone, Debug, Default)]
+pub struct KvSpec {
+    /// Fingerprints of all prefixes of the strings that gets returned.
+    seen: HashSet<u128, FastHash>,
+}
+
+impl KvSpec {
+    /// Creates the specification from the strings that the gets of one key returned.
+    pub fn of(calls: &[&Call<KvOp, KvRet>]) -> Self {
+        // Many gets return the same long string, which needs to be scanned only once.
+        let results: HashSet<&KvRet> =
+            calls.iter().filter_map(|call| call.result.as_ref()).collect();
+
+        let mut seen = HashSet::default();
+        for result in results {
+            let KvRet::Got(text) = result else { continue };
+            let mut fingerprint = EMPTY_FINGERPRINT;
+            seen.insert(fingerprint);
+            for byte in text.to_string().bytes() {
+                fingerprint = continue_fingerprint(fingerprint, byte);
+                seen.insert(fingerprint);
+            }
+        }
+        Self { seen }
+    }
+
+    /// Returns the state in which the key holds `text`.
+    fn state(&self, text: Text) -> KvState {
+        if self.seen.contains(&text.fingerprint) { KvState::Text(text) } else { KvState::Unseen }
+    }
+}
+
+impl Spec for KvSpec {
+    type State = KvState;
+    type Op = KvOp;
+    type Ret = KvRet;
+
+    fn initial_states(&self) -> Vec<KvState> {
+        vec![self.state(Text::new(""))]
+    }
+
+    fn step(&self, state: &KvState, op: &KvOp, ret: Option<&KvRet>, next: &mut Vec<KvState>) {
+        let after = match (op, ret) {
+            (KvOp::Get, Some(KvRet::Got(got))) => match state {
+                KvState::Text(text) if text == got => state.clone(),
+                KvState::Text(_) | KvState::Unseen => return,
+            },
+            (KvOp::Get, None) => state.clone(),
+            (KvOp::Put(text), Some(KvRet::Done) | None) => self.state(Text::new(text)),
+            (KvOp::Append(more), Some(KvRet::Done) | None) => match state {
+                KvState::Text(text) => self.state(text.append(more)),
+                // If a string is not a prefix of any result, neither is a longer one.
+                KvState::Unseen => KvState::Unseen,
+            },
+            // The operation cannot return these results.
+            (KvOp::Get, Some(KvRet::Done))
+            | (KvOp::Put(_) | KvOp::Append(_), Some(KvRet::Got(_))) => return,
+        };
+        next.push(after);
+    }
+
+    fn is_read_only(&self, op: &KvOp, _: Option<&KvRet>) -> bool {
+        *op == KvOp::Get
+    }
+}
+
 /// A string that is cheap to compare and to append to. Among `n` distinct strings, the probability
 /// of a collision is about n² / 2¹²⁷.
 #[derive(Clone)]
 pub struct Text {
     fingerprint: u128,
+    /// The length in bytes.
     len: usize,
+    /// The last part, or `None` if the string is empty.
     last: Option<Arc<AppendedText>>,
 }
 
+/// A part of a string, which links to the parts before it. Strings share their common beginning.
 struct AppendedText {
     before: Option<Arc<AppendedText>>,
     text: Arc<str>,
 }
 
-/// Prime number 2¹²⁷ - 1. A fingerprint is a polynomial over this field, taken at a fixed point
-/// (Karp & Rabin 1987, *Efficient randomized pattern-matching algorithms*).
-const PRIME: u128 = (1 << 127) - 1;
-const POINT: u64 = 0x5bd1_e995_7f4a_7c15;
-
-/// Returns the fingerprint with `byte` appended: `a * POINT + byte + 1` modulo the prime.
-fn continue_fingerprint(a: u128, byte: u8) -> u128 {
-    let low = u128::from(a as u64) * u128::from(POINT);
-    let high = (a >> 64) * u128::from(POINT) + (low >> 64);
-    // The product is high·2⁶⁴ + low, and 2¹²⁷ counts as 1.
-    let top = high >> 63;
-    let rest = (high & ((1 << 63) - 1)) << 64 | u128::from(low as u64);
-    let sum = rest % PRIME + top + u128::from(byte) + 1;
-    sum % PRIME
-}
-
 impl Text {
     /// Copies a string and computes its fingerprint.
     pub fn new(text: &str) -> Self {
-        Self { fingerprint: 0, len: 0, last: None }.append(&Arc::from(text))
+        Self { fingerprint: EMPTY_FINGERPRINT, len: 0, last: None }.append(&Arc::from(text))
     }
 
     /// Returns this string followed by `more`, without copying either.
@@ -83,12 +175,16 @@ impl Hash for Text {
 impl fmt::Display for Text {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
-        let mut at = self.last.as_ref();
-        while let Some(appended) = at {
-            parts.push(&*appended.text);
-            at = appended.before.as_ref();
+        let mut link = self.last.as_ref();
+        while let Some(part) = link {
+            parts.push(&*part.text);
+            link = part.before.as_ref();
         }
-        parts.iter().rev().try_for_each(|part| f.write_str(part))
+
+        for part in parts.into_iter().rev() {
+            f.write_str(part)?;
+        }
+        Ok(())
     }
 }
 
@@ -101,108 +197,34 @@ impl fmt::Debug for Text {
 impl Drop for AppendedText {
     /// Drops the chain in a loop. Recursion over thousands of links would overflow the stack.
     fn drop(&mut self) {
-        let mut at = self.before.take();
-        while let Some(mut appended) = at.and_then(|appended| Arc::try_unwrap(appended).ok()) {
-            at = appended.before.take();
+        let mut link = self.before.take();
+        while let Some(shared) = link {
+            // Another string still uses the rest of the chain.
+            let Ok(mut part) = Arc::try_unwrap(shared) else { return };
+            link = part.before.take();
         }
     }
 }
 
-/// An operation on one key of a key-value store.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum KvOp {
-    /// Reads the whole string.
-    Get,
-    /// Replaces the string.
-    Put(Arc<str>),
-    /// Adds a suffix to the string.
-    Append(Arc<str>),
-}
+/// The Mersenne prime 2¹²⁷ - 1. A fingerprint is the polynomial whose coefficients are the string's
+/// bytes, evaluated at [`POINT`] modulo this prime (Karp & Rabin 1987, *Efficient randomized
+/// pattern-matching algorithms*).
+const PRIME: u128 = (1 << 127) - 1;
+const POINT: u64 = 0x5bd1_e995_7f4a_7c15;
+const EMPTY_FINGERPRINT: u128 = 0;
 
-/// Result of an operation. Puts and appends return nothing.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum KvRet {
-    /// The string that a get returned.
-    Got(Text),
-    /// A put or append was acknowledged.
-    Done,
-}
+/// Returns the fingerprint of a string with one more byte: `fingerprint * POINT + byte + 1` modulo
+/// the prime. The 1 makes leading zero bytes count.
+fn continue_fingerprint(fingerprint: u128, byte: u8) -> u128 {
+    debug_assert!(fingerprint < PRIME, "the fingerprint is not reduced");
 
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub enum KvState {
-    Text(Text),
-    /// Any string that is not a prefix of a get's result.
-    Unseen,
-}
+    // The product needs more than 128 bits, so each half of the fingerprint is multiplied
+    // separately. The result is `high` * 2⁶⁴ plus the lower 64 bits of `low`.
+    let low = u128::from(fingerprint as u64) * u128::from(POINT);
+    let high = (fingerprint >> 64) * u128::from(POINT) + (low >> 64);
 
-impl fmt::Debug for KvState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            KvState::Text(text) => write!(f, "{text:?}"),
-            KvState::Unseen => f.write_str("a string that is not a prefix of any result of a get"),
-        }
-    }
-}
-
-/// Specification of one key of a key-value store, whose text is initially empty.
-#[derive(Clone, Debug, Default)]
-pub struct KvSpec {
-    /// Fingerprints of all prefixes of the strings that gets returned.
-    seen: HashSet<u128, FastHash>,
-}
-
-impl KvSpec {
-    /// Creates the specification from the strings that the gets of one key returned.
-    pub fn of(calls: &[&Call<KvOp, KvRet>]) -> Self {
-        let mut seen = HashSet::default();
-        let got: HashSet<&KvRet> = calls.iter().filter_map(|call| call.result.as_ref()).collect();
-        for ret in got {
-            if let KvRet::Got(text) = ret {
-                let mut fingerprint = 0;
-                seen.insert(fingerprint);
-                for byte in text.to_string().bytes() {
-                    fingerprint = continue_fingerprint(fingerprint, byte);
-                    seen.insert(fingerprint);
-                }
-            }
-        }
-        Self { seen }
-    }
-
-    fn state(&self, text: Text) -> KvState {
-        if self.seen.contains(&text.fingerprint) { KvState::Text(text) } else { KvState::Unseen }
-    }
-}
-
-impl Spec for KvSpec {
-    type State = KvState;
-    type Op = KvOp;
-    type Ret = KvRet;
-
-    fn initial_states(&self) -> Vec<KvState> {
-        vec![self.state(Text::new(""))]
-    }
-
-    fn step(&self, state: &KvState, op: &KvOp, ret: Option<&KvRet>, next: &mut Vec<KvState>) {
-        let found = match (op, ret, state) {
-            (KvOp::Get, Some(KvRet::Got(got)), KvState::Text(text)) => {
-                (got == text).then(|| state.clone())
-            }
-            (KvOp::Get, Some(KvRet::Got(_)), KvState::Unseen) => None,
-            (KvOp::Get, None, _) => Some(state.clone()),
-            (KvOp::Put(text), Some(KvRet::Done) | None, _) => Some(self.state(Text::new(text))),
-            (KvOp::Append(more), Some(KvRet::Done) | None, KvState::Text(text)) => {
-                Some(self.state(text.append(more)))
-            }
-            (KvOp::Append(_), Some(KvRet::Done) | None, KvState::Unseen) => Some(KvState::Unseen),
-            // The operation cannot return these results.
-            (KvOp::Get, Some(KvRet::Done), _)
-            | (KvOp::Put(_) | KvOp::Append(_), Some(KvRet::Got(_)), _) => None,
-        };
-        next.extend(found);
-    }
-
-    fn is_read_only(&self, op: &KvOp, _: Option<&KvRet>) -> bool {
-        *op == KvOp::Get
-    }
+    // 2¹²⁷ is 1 modulo the prime, so the bits from 127 upwards can be added to the bits below.
+    let upper_bits = high >> 63;
+    let lower_bits = (high & ((1 << 63) - 1)) << 64 | u128::from(low as u64);
+    (lower_bits % PRIME + upper_bits + u128::from(byte) + 1) % PRIME
 }

@@ -11,6 +11,7 @@ pub enum MutexOp {
     Release,
 }
 
+/// The state of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lock {
     Free,
@@ -35,6 +36,7 @@ impl Spec for MutexSpec {
         match (state, op) {
             (Lock::Free, MutexOp::Acquire) => next.push(Lock::Held),
             (Lock::Held, MutexOp::Release) => next.push(Lock::Free),
+            // The call cannot take effect in this state.
             (Lock::Held, MutexOp::Acquire) | (Lock::Free, MutexOp::Release) => {}
         }
     }

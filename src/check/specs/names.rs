@@ -3,6 +3,14 @@
 //! Each name is an independent object. The expiry or revocation of a lease is a synthetic call,
 //! [`NameOp::LeaseEnds`]. It is invoked at the earliest time at which the lease can end, and never
 //! returns unless a result showed that the lease is gone.
+//!
+//! A result is checked in two ways: it must name the state's holder, and its fencing token must fit
+//! the tokens issued so far (see [`super::token`]). For example, if Alice's registration timed out,
+//! an order may make her the holder with an unknown token. A lookup that returns Alice with token 7
+//! then reveals the token, and every later grant must have a higher one.
+//!
+//! Each function that applies a call returns the state after the call, or `None` if the call cannot
+//! have returned its result in the given state.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -13,6 +21,9 @@ use crate::call::Call;
 use crate::hash::FastHash;
 use crate::search::{Budget, CheckResult, check_keys};
 use crate::spec::Spec;
+
+/// The [`Spec::class`] of all registrations without a result whose owner no result ever shows.
+const UNSEEN_REGISTRATION: u32 = 0;
 
 /// A call on one of several names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,20 +94,219 @@ impl NameSpec {
         let mut seen = HashSet::default();
         for call in calls {
             match (&call.op, &call.result) {
-                (_, Some(NameRet::Taken { owner, .. } | NameRet::Found { owner, .. }))
-                | (NameOp::Register { owner }, Some(NameRet::Held { .. })) => {
+                (NameOp::Register { owner }, Some(NameRet::Granted { token })) => {
+                    tokens.record(owner, token.as_ref());
+                }
+                // The registration may have succeeded.
+                (NameOp::Register { owner }, None) => tokens.record(owner, None),
+                (NameOp::Register { owner }, Some(NameRet::Held { .. }))
+                | (_, Some(NameRet::Taken { owner, .. } | NameRet::Found { owner, .. })) => {
                     seen.insert(owner.clone());
                 }
                 (_, _) => {}
             }
-            let NameOp::Register { owner } = &call.op else { continue };
-            match &call.result {
-                Some(NameRet::Granted { token }) => tokens.record(owner, token.as_ref()),
-                None => tokens.record(owner, None),
-                Some(_) => {}
-            }
         }
         Self { tokens, seen }
+    }
+
+    fn register(
+        &self,
+        state: &NameState,
+        owner: &Arc<str>,
+        ret: Option<&NameRet>,
+    ) -> Option<NameState> {
+        let is_free = state.holder.is_none();
+        match ret {
+            Some(NameRet::Granted { token }) if is_free => self.grant(state, owner, token.as_ref()),
+            Some(NameRet::Held { token }) => self.observe_owner(state, owner, token.as_ref()),
+            Some(NameRet::Taken { owner: other, token }) => {
+                self.observe_owner(state, other, token.as_ref())
+            }
+            Some(_) => None,
+
+            // Without a result, the state decides whether the call succeeded or was rejected.
+            None if is_free => self.grant(state, owner, None),
+            None => Some(state.clone()),
+        }
+    }
+
+    fn unregister(
+        &self,
+        state: &NameState,
+        token: Option<&TokenValue>,
+        ret: &NameRet,
+    ) -> Option<NameState> {
+        if *ret == NameRet::EndedNow {
+            return self.delete(state, token);
+        }
+
+        // All other results leave the state unchanged, and only make a claim about it.
+        let is_possible = match (ret, token) {
+            (NameRet::Nobody, _) | (NameRet::EndedBefore, None) => state.holder.is_none(),
+            (NameRet::EndedBefore, Some(token)) => {
+                !state.has_token(token) && self.may_have_been_issued(state, token)
+            }
+            (NameRet::NeverIssued, Some(token)) => {
+                !state.has_token(token) && !self.was_certainly_issued(state, token)
+            }
+            (_, _) => false,
+        };
+        if is_possible { Some(state.clone()) } else { None }
+    }
+
+    fn whereis(&self, state: &NameState, ret: Option<&NameRet>) -> Option<NameState> {
+        match ret {
+            Some(NameRet::Found { owner, token }) => {
+                self.observe_owner(state, owner, token.as_ref())
+            }
+            Some(NameRet::Nobody) if state.holder.is_none() => Some(state.clone()),
+            Some(_) => None,
+            None => Some(state.clone()),
+        }
+    }
+
+    fn end_lease(state: &NameState, owner: &Arc<str>, ret: Option<&NameRet>) -> Option<NameState> {
+        if state.has_owner(owner) {
+            return Some(state.without_holder());
+        }
+
+        // The lease does not hold the name, so its end changes nothing. The call still needs a
+        // place in the order if it returned.
+        if ret == Some(&NameRet::LeaseOver) { Some(state.clone()) } else { None }
+    }
+
+    /// Grants the free name to `owner`. `token` is `None` if it is unknown.
+    fn grant(
+        &self,
+        state: &NameState,
+        owner: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<NameState> {
+        debug_assert!(state.holder.is_none(), "{owner} is granted a name that {state:?} holds");
+        let floor = match token {
+            Some(token) => self.tokens.raise_floor(state.floor, token)?,
+            None => state.floor,
+        };
+        let holder = Holder { owner: owner.clone(), token: token.cloned() };
+        Some(NameState { holder: Some(holder), floor, ..*state })
+    }
+
+    /// Deletes the current grant, which must have `token` if one is given.
+    fn delete(&self, state: &NameState, token: Option<&TokenValue>) -> Option<NameState> {
+        Some(self.observe_token(state, token)?.without_holder())
+    }
+
+    /// Applies a result which shows that `owner` holds the name.
+    fn observe_owner(
+        &self,
+        state: &NameState,
+        owner: &Arc<str>,
+        token: Option<&TokenValue>,
+    ) -> Option<NameState> {
+        if !state.has_owner(owner) {
+            return None;
+        }
+        self.observe_token(state, token)
+    }
+
+    /// Applies a result which shows that the name is held, and possibly reveals the holder's token.
+    fn observe_token(&self, state: &NameState, token: Option<&TokenValue>) -> Option<NameState> {
+        let holder = state.holder.as_ref()?;
+        let shown = self.tokens.compare_shown(holder.token.as_ref(), token, state.floor)?;
+        debug_assert!(shown.floor >= state.floor, "the highest issued token decreased");
+
+        let holder = Holder { owner: holder.owner.clone(), token: shown.token };
+        Some(NameState { holder: Some(holder), floor: shown.floor, ..*state })
+    }
+
+    /// Returns whether `token` may have been issued before this state.
+    fn may_have_been_issued(&self, state: &NameState, token: &TokenValue) -> bool {
+        let is_in_past = match token {
+            TokenValue::Number(number) => *number <= state.floor,
+            // Opaque fencing tokens are unordered, so it is unknown when they were issued.
+            TokenValue::Word(_) => true,
+        };
+        if self.tokens.is_granted(token) {
+            return is_in_past;
+        }
+
+        // No acknowledged grant has the token, so it must be that of an unacknowledged one. Either
+        // a result revealed the token, which raised the floor, or the grant was deleted unseen.
+        self.tokens.has_unknown() && (is_in_past || state.has_deleted_unknown_token)
+    }
+
+    /// Returns whether an acknowledged grant issued `token` before this state.
+    fn was_certainly_issued(&self, state: &NameState, token: &TokenValue) -> bool {
+        match token {
+            TokenValue::Number(number) => self.tokens.is_granted(token) && *number <= state.floor,
+            TokenValue::Word(_) => false,
+        }
+    }
+}
+
+impl Spec for NameSpec {
+    type State = NameState;
+    type Op = NameOp;
+    type Ret = NameRet;
+
+    fn initial_states(&self) -> Vec<NameState> {
+        vec![NameState { holder: None, floor: 0, has_deleted_unknown_token: false }]
+    }
+
+    fn step(
+        &self,
+        state: &NameState,
+        op: &NameOp,
+        ret: Option<&NameRet>,
+        next: &mut Vec<NameState>,
+    ) {
+        let after = match (op, ret) {
+            (NameOp::Register { owner }, _) => self.register(state, owner, ret),
+            (NameOp::Whereis, _) => self.whereis(state, ret),
+            (NameOp::LeaseEnds { owner }, _) => Self::end_lease(state, owner, ret),
+            (NameOp::Unregister { token }, Some(ret)) => {
+                self.unregister(state, token.as_ref(), ret)
+            }
+            // Without a result, the call was either rejected or deleted the grant.
+            (NameOp::Unregister { token }, None) => {
+                next.push(state.clone());
+                self.delete(state, token.as_ref())
+            }
+        };
+        next.extend(after);
+    }
+
+    fn is_read_only(&self, op: &NameOp, ret: Option<&NameRet>) -> bool {
+        let Some(ret) = ret else { return *op == NameOp::Whereis };
+        match (op, ret) {
+            // Showing the holder changes the state if it reveals the holder's token.
+            (NameOp::Register { owner }, NameRet::Held { token })
+            | (_, NameRet::Taken { owner, token } | NameRet::Found { owner, token }) => {
+                self.tokens.reveals_nothing(owner, token.as_ref())
+            }
+            (_, NameRet::EndedBefore | NameRet::NeverIssued | NameRet::Nobody) => true,
+            (_, _) => false,
+        }
+    }
+
+    fn heap_bytes(&self, _: &NameState) -> usize {
+        // A state shares its strings with the calls.
+        0
+    }
+
+    fn class(&self, op: &NameOp, ret: Option<&NameRet>) -> Option<u32> {
+        match (op, ret) {
+            (NameOp::Register { owner }, None) if !self.seen.contains(owner) => {
+                Some(UNSEEN_REGISTRATION)
+            }
+            (_, _) => None,
+        }
+    }
+
+    fn without_shortcuts(&self) -> Option<Self> {
+        let mut plain = self.clone();
+        plain.tokens.numbers.clear();
+        Some(plain)
     }
 }
 
@@ -104,10 +314,10 @@ impl NameSpec {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct NameState {
     holder: Option<Holder>,
-    /// Highest number known to be issued.
+    /// The highest numeric fencing token known to be issued. It never decreases.
     floor: u64,
     /// True if a grant was deleted before any result revealed its fencing token.
-    unseen_ended: bool,
+    has_deleted_unknown_token: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -128,186 +338,20 @@ impl fmt::Debug for NameState {
 }
 
 impl NameState {
+    fn has_owner(&self, owner: &Arc<str>) -> bool {
+        self.holder.as_ref().is_some_and(|holder| holder.owner == *owner)
+    }
+
+    fn has_token(&self, token: &TokenValue) -> bool {
+        self.holder.as_ref().is_some_and(|holder| holder.token.as_ref() == Some(token))
+    }
+
     fn without_holder(&self) -> Self {
-        let unseen = matches!(self.holder, Some(Holder { token: None, .. }));
-        Self { holder: None, floor: self.floor, unseen_ended: self.unseen_ended || unseen }
-    }
-}
-
-impl NameSpec {
-    /// Returns the state after a new grant, which replaces any other.
-    fn grant(
-        &self,
-        state: &NameState,
-        owner: &Arc<str>,
-        token: Option<&TokenValue>,
-    ) -> Option<NameState> {
-        let floor =
-            token.map_or(Some(state.floor), |token| self.tokens.raise(state.floor, token))?;
-        let holder = Some(Holder { owner: owner.clone(), token: token.cloned() });
-        Some(NameState { holder, floor, ..state.without_holder() })
-    }
-
-    /// Returns the state after a result showed this token for the holder.
-    fn show_token(&self, state: &NameState, token: Option<&TokenValue>) -> Option<NameState> {
-        let holder = state.holder.as_ref()?;
-        let (token, floor) =
-            self.tokens.compare_shown(holder.token.as_ref(), token, state.floor)?;
-        Some(NameState {
-            holder: Some(Holder { owner: holder.owner.clone(), token }),
-            floor,
-            unseen_ended: state.unseen_ended,
-        })
-    }
-
-    fn show_owner(
-        &self,
-        state: &NameState,
-        owner: &Arc<str>,
-        token: Option<&TokenValue>,
-    ) -> Option<NameState> {
-        state.holder.as_ref().filter(|holder| holder.owner == *owner)?;
-        self.show_token(state, token)
-    }
-
-    fn is_held_by(state: &NameState, token: &TokenValue) -> bool {
-        state.holder.as_ref().is_some_and(|holder| holder.token.as_ref() == Some(token))
-    }
-
-    /// Returns whether `token` may have been issued before this state.
-    fn may_be_issued(&self, state: &NameState, token: &TokenValue) -> bool {
-        let in_order = match token {
-            TokenValue::Number(number) => *number <= state.floor,
-            // Opaque fencing tokens are unordered, so it is unknown when they were issued.
-            TokenValue::Word(_) => true,
-        };
-        if self.tokens.is_granted(token) {
-            in_order
-        } else {
-            // The grant was not acknowledged, so its fencing token was either observed before the
-            // deletion or never observed.
-            self.tokens.has_unknown() && (in_order || state.unseen_ended)
+        let is_token_unknown = matches!(self.holder, Some(Holder { token: None, .. }));
+        Self {
+            holder: None,
+            floor: self.floor,
+            has_deleted_unknown_token: self.has_deleted_unknown_token || is_token_unknown,
         }
-    }
-
-    fn register(&self, state: &NameState, owner: &Arc<str>, ret: &NameRet) -> Option<NameState> {
-        match ret {
-            NameRet::Granted { token } if state.holder.is_none() => {
-                self.grant(state, owner, token.as_ref())
-            }
-            NameRet::Held { token } => self.show_owner(state, owner, token.as_ref()),
-            NameRet::Taken { owner: other, token } => self.show_owner(state, other, token.as_ref()),
-            _ => None,
-        }
-    }
-
-    fn unregister(
-        &self,
-        state: &NameState,
-        token: Option<&TokenValue>,
-        ret: &NameRet,
-    ) -> Option<NameState> {
-        match (ret, token) {
-            (NameRet::EndedNow, token) => Some(self.show_token(state, token)?.without_holder()),
-            (NameRet::Nobody, _) | (NameRet::EndedBefore, None) => {
-                state.holder.is_none().then(|| state.clone())
-            }
-            (NameRet::EndedBefore, Some(token)) => (!Self::is_held_by(state, token)
-                && self.may_be_issued(state, token))
-            .then(|| state.clone()),
-            (NameRet::NeverIssued, Some(token @ TokenValue::Number(number))) => {
-                let issued = self.tokens.is_granted(token) && *number <= state.floor;
-                (!Self::is_held_by(state, token) && !issued).then(|| state.clone())
-            }
-            (NameRet::NeverIssued, Some(token)) => {
-                (!Self::is_held_by(state, token)).then(|| state.clone())
-            }
-            _ => None,
-        }
-    }
-}
-
-impl Spec for NameSpec {
-    type State = NameState;
-    type Op = NameOp;
-    type Ret = NameRet;
-
-    fn initial_states(&self) -> Vec<NameState> {
-        vec![NameState { holder: None, floor: 0, unseen_ended: false }]
-    }
-
-    fn step(
-        &self,
-        state: &NameState,
-        op: &NameOp,
-        ret: Option<&NameRet>,
-        next: &mut Vec<NameState>,
-    ) {
-        let found = match (op, ret) {
-            (NameOp::Register { owner }, Some(ret)) => self.register(state, owner, ret),
-            (NameOp::Unregister { token }, Some(ret)) => {
-                self.unregister(state, token.as_ref(), ret)
-            }
-            (NameOp::Whereis, Some(NameRet::Nobody)) => {
-                state.holder.is_none().then(|| state.clone())
-            }
-            (NameOp::Whereis, Some(NameRet::Found { owner, token })) => {
-                self.show_owner(state, owner, token.as_ref())
-            }
-            (NameOp::LeaseEnds { owner }, _)
-                if state.holder.as_ref().is_some_and(|held| held.owner == *owner) =>
-            {
-                Some(state.without_holder())
-            }
-            (NameOp::LeaseEnds { .. }, Some(NameRet::LeaseOver)) => Some(state.clone()),
-            (NameOp::Whereis | NameOp::LeaseEnds { .. }, Some(_))
-            | (NameOp::LeaseEnds { .. }, None) => None,
-            // The call either took effect or was rejected.
-            (NameOp::Register { owner }, None) if state.holder.is_none() => {
-                self.grant(state, owner, None)
-            }
-            (NameOp::Unregister { token }, None) => {
-                next.push(state.clone());
-                self.show_token(state, token.as_ref()).map(|state| state.without_holder())
-            }
-            (NameOp::Register { .. } | NameOp::Whereis, None) => Some(state.clone()),
-        };
-        next.extend(found);
-    }
-
-    fn is_read_only(&self, op: &NameOp, ret: Option<&NameRet>) -> bool {
-        match (op, ret) {
-            (NameOp::Register { owner }, Some(NameRet::Held { token })) => {
-                self.tokens.is_known(owner, token.as_ref())
-            }
-            (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
-                self.tokens.is_known(owner, token.as_ref())
-            }
-            (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::Nobody))
-            | (NameOp::Whereis, None) => true,
-            (_, Some(_))
-            | (
-                NameOp::Register { .. } | NameOp::Unregister { .. } | NameOp::LeaseEnds { .. },
-                None,
-            ) => false,
-        }
-    }
-
-    fn heap_bytes(&self, _: &NameState) -> usize {
-        // A state shares its strings with the calls.
-        0
-    }
-
-    fn class(&self, op: &NameOp, ret: Option<&NameRet>) -> Option<u32> {
-        match (op, ret) {
-            (NameOp::Register { owner }, None) if !self.seen.contains(owner) => Some(0),
-            (_, _) => None,
-        }
-    }
-
-    fn without_shortcuts(&self) -> Option<Self> {
-        let mut plain = self.clone();
-        plain.tokens.numbers.clear();
-        Some(plain)
     }
 }

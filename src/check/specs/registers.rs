@@ -1,4 +1,10 @@
-//! Registers: the objects of `lin-kv`, and of histories that other tools recorded.
+//! Specification of a register with read, write and compare-and-set. Maelstrom's workload `lin-kv`
+//! and most histories of other tools are about registers.
+//!
+//! A value is *seen* if some call of the history read it or compared with it. No result can tell
+//! two unseen values apart, so they share one state, and the search need not try the orders of the
+//! writes that stored them. For example, if 1, 2 and 3 are written concurrently and only 3 is ever
+//! read, the writes of 1 and 2 are interchangeable.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -8,6 +14,9 @@ use crate::call::Call;
 use crate::hash::FastHash;
 use crate::search::{Budget, CheckResult, check_keys};
 use crate::spec::Spec;
+
+/// The [`Spec::class`] of all writes of unseen values.
+const UNSEEN_WRITE: u32 = 0;
 
 /// An operation on one of several registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,11 +80,19 @@ pub enum RegisterRet {
     Mismatch,
 }
 
+/// The content of a register, as far as the history can tell.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum RegisterState {
     Value(Value),
     /// Some value that no call read or compared with.
     Unseen,
+}
+
+impl RegisterState {
+    /// Returns whether the register holds `value`, which must be a seen value.
+    fn holds(&self, value: &Value) -> bool {
+        matches!(self, RegisterState::Value(held) if held == value)
+    }
 }
 
 impl fmt::Debug for RegisterState {
@@ -102,14 +119,13 @@ impl RegisterSpec {
     pub fn of(calls: &[&Call<RegisterOp, RegisterRet>]) -> Self {
         let mut seen = HashSet::default();
         for call in calls {
-            match (&call.op, &call.result) {
-                (RegisterOp::Read, Some(RegisterRet::Read(value)))
-                | (RegisterOp::Cas(value, _), _) => {
-                    if !seen.contains(value) {
-                        seen.insert(value.clone());
-                    }
-                }
-                (RegisterOp::Read | RegisterOp::Write(_), _) => {}
+            let value = match (&call.op, &call.result) {
+                (RegisterOp::Read, Some(RegisterRet::Read(read))) => read,
+                (RegisterOp::Cas(expected, _), _) => expected,
+                (RegisterOp::Read | RegisterOp::Write(_), _) => continue,
+            };
+            if !seen.contains(value) {
+                seen.insert(value.clone());
             }
         }
         Self { seen, initial: vec![Value::Nil] }
@@ -160,37 +176,30 @@ impl Spec for RegisterSpec {
         ret: Option<&RegisterRet>,
         next: &mut Vec<RegisterState>,
     ) {
-        let holds = |value: &Value| matches!(state, RegisterState::Value(held) if held == value);
-        let found = match (op, ret) {
-            (RegisterOp::Read, Some(RegisterRet::Read(value))) => {
-                holds(value).then(|| state.clone())
-            }
-            (RegisterOp::Read, None) => Some(state.clone()),
-            (RegisterOp::Write(value), Some(RegisterRet::Done) | None) => Some(self.state(value)),
-            (RegisterOp::Cas(old, new), Some(RegisterRet::Done)) => {
-                holds(old).then(|| self.state(new))
-            }
-            (RegisterOp::Cas(old, _), Some(RegisterRet::Mismatch)) => {
-                (!holds(old)).then(|| state.clone())
-            }
-            (RegisterOp::Cas(old, new), None) => {
-                Some(if holds(old) { self.state(new) } else { state.clone() })
-            }
-            // The operation cannot return these results.
-            (RegisterOp::Read, Some(RegisterRet::Done | RegisterRet::Mismatch))
-            | (RegisterOp::Write(_), Some(RegisterRet::Read(_) | RegisterRet::Mismatch))
-            | (RegisterOp::Cas(..), Some(RegisterRet::Read(_))) => None,
+        use RegisterOp::{Cas, Read, Write};
+        use RegisterRet::{Done, Mismatch};
+
+        let after = match (op, ret) {
+            (Read, Some(RegisterRet::Read(value))) if state.holds(value) => state.clone(),
+            (Read, None) => state.clone(),
+            (Write(value), Some(Done) | None) => self.state(value),
+            (Cas(old, new), Some(Done) | None) if state.holds(old) => self.state(new),
+            (Cas(old, _), Some(Mismatch) | None) if !state.holds(old) => state.clone(),
+            // The operation cannot return this result in this state.
+            (Read | Write(_) | Cas(..), _) => return,
         };
-        next.extend(found);
+        next.push(after);
     }
 
     fn is_read_only(&self, op: &RegisterOp, ret: Option<&RegisterRet>) -> bool {
         match op {
             RegisterOp::Read => true,
             RegisterOp::Write(_) => false,
-            RegisterOp::Cas(old, new) => {
-                ret == Some(&RegisterRet::Mismatch) || old == new && ret == Some(&RegisterRet::Done)
-            }
+            RegisterOp::Cas(old, new) => match ret {
+                Some(RegisterRet::Mismatch) => true,
+                Some(RegisterRet::Done) => old == new,
+                Some(RegisterRet::Read(_)) | None => false,
+            },
         }
     }
 
@@ -201,8 +210,8 @@ impl Spec for RegisterSpec {
 
     fn class(&self, op: &RegisterOp, _: Option<&RegisterRet>) -> Option<u32> {
         match op {
-            RegisterOp::Write(value) => (!self.seen.contains(value)).then_some(0),
-            RegisterOp::Read | RegisterOp::Cas(..) => None,
+            RegisterOp::Write(value) if !self.seen.contains(value) => Some(UNSEEN_WRITE),
+            RegisterOp::Write(_) | RegisterOp::Read | RegisterOp::Cas(..) => None,
         }
     }
 }

@@ -1,10 +1,13 @@
-//! Fencing tokens, as far as a history shows them.
+//! Fencing tokens, as far as a history shows them. The specifications of names and groups share
+//! this file.
 //!
-//! A call that never returned may have been granted a token that no result showed yet. The state
-//! then holds an unknown token, until a later result shows which one it is.
+//! A call that never returned may have been granted a token that no result has shown yet. The state
+//! then holds an *unknown* token (`None`), until a later result reveals which one it is.
 //!
-//! Numeric fencing tokens increase with each grant, so the search prunes any order that takes a
-//! grant before one with a lower fencing token.
+//! Numeric fencing tokens increase with each grant, so a state remembers the highest number that
+//! has been issued, its *floor*. That allows a shortcut. If the history has grants with the tokens
+//! 3, 5 and 8, an order that goes from 3 to 8 can be rejected immediately, because the grant of 5
+//! would have no place left.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -29,7 +32,10 @@ impl TokenValue {
         if text.is_empty() {
             return None;
         }
-        Some(text.parse().map_or_else(|_| TokenValue::Word(Arc::from(text)), TokenValue::Number))
+        match text.parse() {
+            Ok(number) => Some(TokenValue::Number(number)),
+            Err(_) => Some(TokenValue::Word(Arc::from(text))),
+        }
     }
 }
 
@@ -42,30 +48,37 @@ impl fmt::Debug for TokenValue {
     }
 }
 
-/// Tokens of one key that a history shows.
+/// The grants of one key in a whole history.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KnownTokens {
+    /// The fencing tokens of acknowledged grants.
     granted: HashSet<TokenValue, FastHash>,
-    /// The numeric fencing tokens of acknowledged grants. This shortcut is disabled when a
-    /// counterexample is built.
+    /// The numeric tokens among `granted`, which no order may skip. The set is cleared to disable
+    /// that shortcut when a counterexample is built.
     pub numbers: BTreeSet<u64>,
-    /// Holders that may have been granted a token that no result showed.
+    /// The holders that may have been granted a token which their own call did not show.
     unknown_holders: HashSet<Arc<str>, FastHash>,
 }
 
+/// The knowledge about a grant after a result has shown it.
+pub(super) struct ShownGrant {
+    /// The grant's fencing token, or `None` if it is still unknown.
+    pub token: Option<TokenValue>,
+    /// The highest number known to be issued.
+    pub floor: u64,
+}
+
 impl KnownTokens {
-    /// Records a grant to `holder`. `token` is `None` if no result showed it.
+    /// Records a grant to `holder`. `token` is `None` if the call did not show it.
     pub fn record(&mut self, holder: &Arc<str>, token: Option<&TokenValue>) {
-        match token {
-            Some(token) => {
-                self.granted.insert(token.clone());
-                if let TokenValue::Number(number) = token {
-                    self.numbers.insert(*number);
-                }
-            }
-            None => {
-                self.unknown_holders.insert(holder.clone());
-            }
+        let Some(token) = token else {
+            self.unknown_holders.insert(holder.clone());
+            return;
+        };
+
+        self.granted.insert(token.clone());
+        if let TokenValue::Number(number) = token {
+            self.numbers.insert(*number);
         }
     }
 
@@ -78,45 +91,48 @@ impl KnownTokens {
         !self.unknown_holders.is_empty()
     }
 
-    /// Returns whether a result with this holder and fencing token can reveal nothing new.
-    pub fn is_known(&self, holder: &Arc<str>, token: Option<&TokenValue>) -> bool {
-        token.is_none_or(|token| self.granted.contains(token))
-            || !self.unknown_holders.contains(holder)
+    /// Returns whether a result with this holder and fencing token can never reveal an unknown
+    /// token. Only such a result leaves every state unchanged.
+    pub fn reveals_nothing(&self, holder: &Arc<str>, token: Option<&TokenValue>) -> bool {
+        let Some(token) = token else { return true };
+        self.granted.contains(token) || !self.unknown_holders.contains(holder)
     }
 
-    /// Compares a grant's fencing token (`None` if unknown) with the one in a result. Returns the
-    /// updated token and highest issued number, or `None` if the result is impossible.
-    ///
-    /// `floor` is the highest number known to be issued before.
+    /// Compares the token that a grant has in a state (`held`) with the token in a result
+    /// (`shown`). Returns `None` if the result is impossible.
     pub fn compare_shown(
         &self,
         held: Option<&TokenValue>,
         shown: Option<&TokenValue>,
         floor: u64,
-    ) -> Option<(Option<TokenValue>, u64)> {
-        match (held, shown) {
-            (held, None) => Some((held.cloned(), floor)),
-            (Some(held), Some(shown)) => (held == shown).then(|| (Some(held.clone()), floor)),
-            (None, Some(shown)) if self.granted.contains(shown) => None,
-            (None, Some(shown)) => {
-                self.raise(floor, shown).map(|floor| (Some(shown.clone()), floor))
-            }
+    ) -> Option<ShownGrant> {
+        // A result without a token, or with the expected one, adds no knowledge.
+        let Some(shown) = shown else { return Some(ShownGrant { token: held.cloned(), floor }) };
+        if held == Some(shown) {
+            return Some(ShownGrant { token: held.cloned(), floor });
         }
+
+        // A known token cannot change, and an unknown one cannot be that of another grant.
+        if held.is_some() || self.granted.contains(shown) {
+            return None;
+        }
+
+        let floor = self.raise_floor(floor, shown)?;
+        Some(ShownGrant { token: Some(shown.clone()), floor })
     }
 
-    /// Returns the highest issued number after `token` is granted. `None` if the token does not
-    /// rise, or skips one that must still be granted.
-    pub fn raise(&self, floor: u64, token: &TokenValue) -> Option<u64> {
-        match token {
-            TokenValue::Number(number) => (*number > floor
-                && is_empty_between(&self.numbers, floor, *number))
-            .then_some(*number),
-            TokenValue::Word(_) => Some(floor),
+    /// Returns the floor after `token` is granted. Returns `None` if the token is not above the
+    /// floor, or skips one that must still be granted.
+    pub fn raise_floor(&self, floor: u64, token: &TokenValue) -> Option<u64> {
+        let TokenValue::Number(number) = *token else { return Some(floor) };
+        if number <= floor || has_any_between(&self.numbers, floor, number) {
+            return None;
         }
+        Some(number)
     }
 }
 
-/// Returns whether the set has no number between `low` and `high`.
-pub(super) fn is_empty_between(set: &BTreeSet<u64>, low: u64, high: u64) -> bool {
-    low >= high || set.range((Excluded(low), Excluded(high))).next().is_none()
+/// Returns whether the set has a number strictly between `low` and `high`.
+pub(super) fn has_any_between(set: &BTreeSet<u64>, low: u64, high: u64) -> bool {
+    low < high && set.range((Excluded(low), Excluded(high))).next().is_some()
 }

@@ -1,4 +1,8 @@
 //! Specification of several registers with atomic transactions.
+//!
+//! A transaction such as "read 1 from x, write 2 to y" spans several registers, so the history
+//! cannot be split by register, and one state holds all of them. The values that a transaction read
+//! are part of its operation. The transaction is possible in a state if all of its reads match.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +14,7 @@ use crate::spec::Spec;
 /// Read or write of one register in a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum TxnPart {
-    /// `None` if the value that was read is unknown.
+    /// The key of a register, and the value that was read, or `None` if that is unknown.
     Read(Value, Option<Value>),
     /// The key of a register, and its new value.
     Write(Value, Value),
@@ -24,14 +28,22 @@ pub struct Txn(pub Vec<TxnPart>);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Registers {
     /// The initial value, or `None` if it is unknown and matches every read.
-    beginning: Option<Value>,
+    initial_value: Option<Value>,
+    /// The other registers, by key. States share the map until one of them is written.
     written: Arc<BTreeMap<Value, Value>>,
+}
+
+impl Registers {
+    /// Returns the value of a register, or `None` if the value is unknown.
+    fn get(&self, key: &Value) -> Option<&Value> {
+        self.written.get(key).or(self.initial_value.as_ref())
+    }
 }
 
 impl fmt::Debug for Registers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.beginning {
-            Some(beginning) => write!(f, "{:?}, the rest {beginning:?}", self.written),
+        match &self.initial_value {
+            Some(value) => write!(f, "{:?}, the rest {value:?}", self.written),
             None => write!(f, "{:?}", self.written),
         }
     }
@@ -47,13 +59,13 @@ pub struct MultiRegisterSpec {
 impl MultiRegisterSpec {
     /// Creates a specification in which every register begins with this value.
     pub fn beginning_with(value: Value) -> Self {
-        Self { initial: Registers { beginning: Some(value), written: Arc::default() } }
+        Self { initial: Registers { initial_value: Some(value), written: Arc::default() } }
     }
 
     /// Creates a specification in which only some initial values are known. Other registers can be
     /// read as anything until they are written, so a violation holds however they begin.
     pub fn partly_known(values: BTreeMap<Value, Value>) -> Self {
-        Self { initial: Registers { beginning: None, written: Arc::new(values) } }
+        Self { initial: Registers { initial_value: None, written: Arc::new(values) } }
     }
 }
 
@@ -67,18 +79,14 @@ impl Spec for MultiRegisterSpec {
         vec![self.initial.clone()]
     }
 
-    fn step(&self, state: &Registers, op: &Txn, _: Option<&()>, next: &mut Vec<Registers>) {
+    fn step(&self, state: &Registers, Txn(parts): &Txn, _: Option<&()>, next: &mut Vec<Registers>) {
+        // Reads consult `after`, because a transaction sees its own earlier writes.
         let mut after = state.clone();
-        for part in &op.0 {
+        for part in parts {
             match part {
                 TxnPart::Read(_, None) => {}
-                TxnPart::Read(key, Some(value)) => {
-                    if after
-                        .written
-                        .get(key)
-                        .or(after.beginning.as_ref())
-                        .is_some_and(|held| held != value)
-                    {
+                TxnPart::Read(key, Some(read)) => {
+                    if after.get(key).is_some_and(|held| held != read) {
                         return;
                     }
                 }
@@ -90,12 +98,12 @@ impl Spec for MultiRegisterSpec {
         next.push(after);
     }
 
-    fn is_read_only(&self, op: &Txn, _: Option<&()>) -> bool {
-        op.0.iter().all(|part| matches!(part, TxnPart::Read(..)))
+    fn is_read_only(&self, Txn(parts): &Txn, _: Option<&()>) -> bool {
+        parts.iter().all(|part| matches!(part, TxnPart::Read(..)))
     }
 
     fn heap_bytes(&self, state: &Registers) -> usize {
-        // The nodes of a tree are about two thirds full.
+        // An entry has two values, and the nodes of a tree are about two thirds full.
         state.written.len() * 3 * size_of::<Value>()
     }
 }
