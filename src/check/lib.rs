@@ -47,5 +47,6 @@ pub mod jepsen {
 /// Writes histories of registers and names in Jepsen's formats, so that other checkers can read
 /// them.
 pub mod export {
-    pub use crate::formats::export::{all_registers, edn, edn_of_many, log, registers};
+    pub use crate::formats::export::{edn, edn_of_many, log};
+    pub use crate::formats::grants::{all_registers, registers};
 }

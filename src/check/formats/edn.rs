@@ -1,5 +1,12 @@
-//! Parses EDN (extensible data notation, github.com/edn-format/edn), plus the other forms that
-//! Clojure prints. Tags are not interpreted. Strings are borrowed from the input where possible.
+//! Parses EDN (extensible data notation, github.com/edn-format/edn), in which Jepsen writes its
+//! histories: `{:process 0, :type :ok, :f :cas, :value [1 2]}`.
+//!
+//! The parser is recursive descent: the first byte of an *element* (a value) decides which function
+//! reads it. Histories contain whatever Clojure prints, such as exceptions and records, so the
+//! parser also accepts those forms. Tags are kept but not interpreted, and strings are borrowed
+//! from the input where possible.
+//!
+//! Printing an [`Edn`] gives a canonical text, by which the checker compares values.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -42,6 +49,13 @@ pub struct EdnError {
     pub message: String,
 }
 
+impl EdnError {
+    fn new(at: usize, message: impl Into<String>) -> Self {
+        Self { at, message: message.into() }
+    }
+}
+
+const FORM_FEED: u8 = 0x0c;
 /// Maximum nesting depth, so that a file of a million brackets does not overflow the stack.
 const DEPTH_MAX: usize = 100;
 /// Maximum number of parts in one element. A part takes up to 20 times as much space in memory as
@@ -51,7 +65,9 @@ const PARTS_MAX: usize = 2_000_000;
 /// A parser that returns the EDN values of a text one at a time.
 pub struct EdnReader<'a> {
     text: &'a str,
+    /// The offset of the next byte, which is a character boundary except while a string is read.
     at: usize,
+    /// The number of elements read since the current top-level element began.
     parts: usize,
 }
 
@@ -99,19 +115,20 @@ impl<'a> EdnReader<'a> {
 
     /// Creates an error at the current position.
     fn error(&self, message: impl Into<String>) -> EdnError {
-        EdnError { at: self.at, message: message.into() }
+        EdnError::new(self.at, message)
     }
 
     fn peek(&self) -> Option<u8> {
         self.text.as_bytes().get(self.at).copied()
     }
 
-    /// Skips white space, commas, comments and discarded elements.
+    /// Skips white space, commas, comments and discarded elements. Each `#_` discards one of the
+    /// elements that follow, so `#_ #_ 1 2 3` is 3.
     fn skip_space(&mut self, depth: usize) -> Result<(), EdnError> {
         let mut discards = 0_usize;
         loop {
             match self.peek() {
-                Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | 0x0c) => self.at += 1,
+                Some(b' ' | b'\t' | b'\r' | b'\n' | b',' | FORM_FEED) => self.at += 1,
                 Some(b';') => {
                     let rest = &self.text.as_bytes()[self.at..];
                     self.at += rest.iter().position(|&byte| byte == b'\n').unwrap_or(rest.len());
@@ -129,6 +146,7 @@ impl<'a> EdnReader<'a> {
         }
     }
 
+    /// Reads the element that begins here. `depth` is the number of elements around it.
     fn element(&mut self, depth: usize) -> Result<Edn<'a>, EdnError> {
         if depth > DEPTH_MAX {
             return Err(self.error(format!("elements are nested more than {DEPTH_MAX} deep")));
@@ -137,36 +155,31 @@ impl<'a> EdnReader<'a> {
         if self.parts > PARTS_MAX {
             return Err(self.error(format!("an element has more than {PARTS_MAX} parts")));
         }
+
         match self.peek() {
             None => Err(self.error("the text ends in the middle of an element")),
-            Some(b'[') => Ok(Edn::Sequence(self.until(b']', depth)?)),
-            Some(b'(') => Ok(Edn::Sequence(self.until(b')', depth)?)),
+            Some(b'[') => Ok(Edn::Sequence(self.collection(b']', depth)?)),
+            Some(b'(') => Ok(Edn::Sequence(self.collection(b')', depth)?)),
             Some(b'{') => self.map(depth),
             Some(b'"') => self.string(),
             Some(b'#') => self.dispatch(depth),
-            Some(b'\\') => {
-                self.at += 1;
-                Ok(Edn::Char(self.word(1)))
-            }
+            Some(b'\\') => Ok(self.character()),
             Some(b')' | b']' | b'}') => Err(self.error("a bracket is closed that was not opened")),
             Some(_) => self.atom(),
         }
     }
 
-    fn until(&mut self, end: u8, depth: usize) -> Result<Vec<Edn<'a>>, EdnError> {
+    /// Reads the elements between the opening bracket, which is the next byte, and `closing`.
+    fn collection(&mut self, closing: u8, depth: usize) -> Result<Vec<Edn<'a>>, EdnError> {
         let start = self.at;
         self.at += 1;
+
         let mut elements = Vec::new();
         loop {
             self.skip_space(depth + 1)?;
             match self.peek() {
-                None => {
-                    return Err(EdnError {
-                        at: start,
-                        message: "a bracket is opened and never closed".to_owned(),
-                    });
-                }
-                Some(byte) if byte == end => {
+                None => return Err(EdnError::new(start, "a bracket is opened and never closed")),
+                Some(byte) if byte == closing => {
                     self.at += 1;
                     return Ok(elements);
                 }
@@ -177,13 +190,11 @@ impl<'a> EdnReader<'a> {
 
     fn map(&mut self, depth: usize) -> Result<Edn<'a>, EdnError> {
         let start = self.at;
-        let elements = self.until(b'}', depth)?;
+        let elements = self.collection(b'}', depth)?;
         if elements.len() % 2 != 0 {
-            return Err(EdnError {
-                at: start,
-                message: "a map has a key without a value".to_owned(),
-            });
+            return Err(EdnError::new(start, "a map has a key without a value"));
         }
+
         let mut entries = Vec::with_capacity(elements.len() / 2);
         let mut elements = elements.into_iter();
         while let (Some(key), Some(value)) = (elements.next(), elements.next()) {
@@ -192,21 +203,24 @@ impl<'a> EdnReader<'a> {
         Ok(Edn::Map(entries))
     }
 
+    /// Reads an element that begins with `#`, which EDN calls the dispatch character.
     fn dispatch(&mut self, depth: usize) -> Result<Edn<'a>, EdnError> {
+        let start = self.at;
         self.at += 1;
-        let start = self.at - 1;
         match self.peek() {
-            Some(b'{') => return Ok(Edn::Set(self.until(b'}', depth)?)),
+            Some(b'{') => return Ok(Edn::Set(self.collection(b'}', depth)?)),
             // A regular expression.
             Some(b'"') => return Ok(Edn::Tagged("", Box::new(self.string()?))),
             Some(b'<') => return self.old_object(start),
             _ => {}
         }
-        let tag = self.word(0);
+
+        let tag = self.word();
         if tag.is_empty() {
             return Err(self.error("nothing follows a #"));
         }
-        // ##Inf, ##NaN, #'a/var
+
+        // `##Inf`, `##NaN` and `#'a/var` are complete, while any other tag precedes an element.
         if tag.starts_with(['#', '\'']) {
             return Ok(Edn::Symbol(&self.text[start..self.at]));
         }
@@ -214,112 +228,143 @@ impl<'a> EdnReader<'a> {
         Ok(Edn::Tagged(tag, Box::new(self.element(depth + 1)?)))
     }
 
-    /// Reads `#<Class text>`, as Clojure printed objects before version 1.7.
+    /// Reads `#<Class text>`, as Clojure printed objects before version 1.7. The text may contain
+    /// further objects, but no line break. `start` is the offset of the `#`.
     fn old_object(&mut self, start: usize) -> Result<Edn<'a>, EdnError> {
-        let mut open = 0;
-        let end = self.rest().bytes().take_while(|&byte| byte != b'\n').position(|byte| {
-            open += i64::from(byte == b'<') - i64::from(byte == b'>');
-            open == 0
-        });
-        self.at += 1 + end.ok_or_else(|| self.error("a #< is never closed"))?;
-        Ok(Edn::Tagged("object", Box::new(Edn::Symbol(&self.text[start..self.at]))))
+        debug_assert_eq!(self.peek(), Some(b'<'), "an object begins with #<");
+        let mut unclosed = 0_usize;
+        for (offset, byte) in self.rest().bytes().enumerate() {
+            match byte {
+                b'<' => unclosed += 1,
+                b'>' => unclosed -= 1,
+                b'\n' => break,
+                _ => {}
+            }
+            if unclosed == 0 {
+                self.at += offset + 1;
+                let object = Edn::Symbol(&self.text[start..self.at]);
+                return Ok(Edn::Tagged("object", Box::new(object)));
+            }
+        }
+        Err(self.error("a #< is never closed"))
     }
 
+    /// Reads a string, whose opening quote is the next byte.
     fn string(&mut self) -> Result<Edn<'a>, EdnError> {
         let start = self.at;
         self.at += 1;
-        let from = self.at;
-        let bytes = self.text.as_bytes();
-        let mut escaped = false;
+
+        let mut has_escapes = false;
         loop {
-            match bytes.get(self.at) {
-                None => {
-                    return Err(EdnError {
-                        at: start,
-                        message: "a string is opened and never closed".to_owned(),
-                    });
-                }
+            match self.peek() {
+                None => return Err(EdnError::new(start, "a string is opened and never closed")),
                 Some(b'"') => break,
                 Some(b'\\') => {
-                    escaped = true;
+                    has_escapes = true;
                     self.at += 1;
-                    // The escaped character may be longer than a byte.
-                    self.at += self
-                        .text
-                        .get(self.at..)
-                        .and_then(|rest| rest.chars().next())
-                        .map_or(0, char::len_utf8);
+                    self.skip_char();
                 }
                 Some(_) => self.at += 1,
             }
         }
-        let raw = &self.text[from..self.at];
+
+        let raw = &self.text[start + 1..self.at];
         self.at += 1;
-        Ok(Edn::Text(if escaped { Cow::Owned(unescape(raw)) } else { Cow::Borrowed(raw) }))
+        Ok(Edn::Text(if has_escapes { Cow::Owned(unescape(raw)) } else { Cow::Borrowed(raw) }))
     }
 
-    /// Returns the characters up to the next delimiter, at least `least` of them.
-    fn word(&mut self, least: usize) -> &'a str {
-        let rest = &self.text[self.at..];
-        let end = rest
-            .char_indices()
-            .enumerate()
-            .find(|&(count, (_, char))| {
-                count >= least
-                    && (char.is_whitespace()
-                        || matches!(char, ',' | '"' | ';' | '(' | ')' | '[' | ']' | '{' | '}'))
-            })
-            .map_or(rest.len(), |(_, (index, _))| index);
-        self.at += end;
-        &rest[..end]
+    /// Reads a character such as `\a` or `\newline`, whose backslash is the next byte.
+    fn character(&mut self) -> Edn<'a> {
+        self.at += 1;
+        let start = self.at;
+
+        // The first character counts even if it is a delimiter, as in `\]`.
+        self.skip_char();
+        self.word();
+        Edn::Char(&self.text[start..self.at])
     }
 
+    /// Reads a keyword, a number, a symbol, `nil`, `true` or `false`.
     fn atom(&mut self) -> Result<Edn<'a>, EdnError> {
         let start = self.at;
-        let word = self.word(0);
+        let word = self.word();
+
         if let Some(keyword) = word.strip_prefix(':') {
             if keyword.is_empty() {
-                return Err(EdnError { at: start, message: "nothing follows a colon".to_owned() });
+                return Err(EdnError::new(start, "nothing follows a colon"));
             }
             return Ok(Edn::Keyword(keyword));
         }
-        let digits = word.strip_prefix(['+', '-']).unwrap_or(word);
-        if digits.starts_with(|first: char| first.is_ascii_digit()) {
+
+        let unsigned = word.strip_prefix(['+', '-']).unwrap_or(word);
+        if unsigned.starts_with(|first: char| first.is_ascii_digit()) {
             let number = word.strip_suffix('N').unwrap_or(word);
-            return Ok(number.parse().map_or(Edn::Number(number), Edn::Int));
+            return match number.parse() {
+                Ok(integer) => Ok(Edn::Int(integer)),
+                Err(_) => Ok(Edn::Number(number)),
+            };
         }
-        Ok(match word {
-            "nil" => Edn::Nil,
-            "true" => Edn::Bool(true),
-            "false" => Edn::Bool(false),
-            "" => {
-                return Err(EdnError { at: start, message: "unexpected character".to_owned() });
-            }
-            symbol => Edn::Symbol(symbol),
-        })
+
+        match word {
+            "nil" => Ok(Edn::Nil),
+            "true" => Ok(Edn::Bool(true)),
+            "false" => Ok(Edn::Bool(false)),
+            "" => Err(EdnError::new(start, "unexpected character")),
+            symbol => Ok(Edn::Symbol(symbol)),
+        }
     }
+
+    /// Reads the characters up to the next delimiter.
+    fn word(&mut self) -> &'a str {
+        let rest = self.rest();
+        let len = rest.find(is_delimiter).unwrap_or(rest.len());
+        self.at += len;
+        &rest[..len]
+    }
+
+    /// Skips one character, which may be longer than a byte.
+    fn skip_char(&mut self) {
+        if let Some(char) = self.rest().chars().next() {
+            self.at += char.len_utf8();
+        }
+    }
+}
+
+fn is_delimiter(char: char) -> bool {
+    char.is_whitespace() || matches!(char, ',' | '"' | ';' | '(' | ')' | '[' | ']' | '{' | '}')
 }
 
 /// Unescapes a string. Invalid escapes are kept verbatim.
 fn unescape(mut raw: &str) -> String {
     let mut text = String::with_capacity(raw.len());
     while let Some((before, after)) = raw.split_once('\\') {
-        let code = after.get(1..5).and_then(|digits| u32::from_str_radix(digits, 16).ok());
-        let (char, len) = match (after.bytes().next(), code.and_then(char::from_u32)) {
-            (Some(b'n'), _) => ('\n', 1),
-            (Some(b't'), _) => ('\t', 1),
-            (Some(b'r'), _) => ('\r', 1),
-            (Some(b'b'), _) => ('\u{8}', 1),
-            (Some(b'f'), _) => ('\u{c}', 1),
-            (Some(byte @ (b'"' | b'\\')), _) => (char::from(byte), 1),
-            (Some(b'u'), Some(char)) => (char, 5),
-            (_, _) => ('\\', 0),
-        };
+        let (char, rest) = split_escape(after).unwrap_or(('\\', after));
         text.push_str(before);
         text.push(char);
-        raw = &after[len..];
+        raw = rest;
     }
     text + raw
+}
+
+/// Decodes the escape at the start of a text that follows a backslash. Returns the character and
+/// the rest of the text, or `None` if the escape is invalid.
+fn split_escape(text: &str) -> Option<(char, &str)> {
+    let (letter, rest) = text.split_at_checked(1)?;
+    match letter {
+        "n" => Some(('\n', rest)),
+        "t" => Some(('\t', rest)),
+        "r" => Some(('\r', rest)),
+        "b" => Some(('\u{8}', rest)),
+        "f" => Some(('\u{c}', rest)),
+        "\"" => Some(('"', rest)),
+        "\\" => Some(('\\', rest)),
+        "u" => {
+            let (digits, rest) = rest.split_at_checked(4)?;
+            let code = u32::from_str_radix(digits, 16).ok()?;
+            Some((char::from_u32(code)?, rest))
+        }
+        _ => None,
+    }
 }
 
 impl<'a> Edn<'a> {
@@ -351,24 +396,15 @@ impl<'a> Edn<'a> {
 
     /// Returns the value of a keyword, if this is a map that has it.
     pub fn get(&self, keyword: &str) -> Option<&Edn<'a>> {
-        match self {
-            Edn::Map(entries) => entries
-                .iter()
-                .find(|(key, _)| *key == Edn::Keyword(keyword))
-                .map(|(_, value)| value),
-            _ => None,
-        }
+        let Edn::Map(entries) = self else { return None };
+        let (_, value) = entries.iter().find(|(key, _)| *key == Edn::Keyword(keyword))?;
+        Some(value)
     }
 }
 
 impl fmt::Display for Edn<'_> {
     /// Writes canonical EDN, so that equal elements produce equal strings.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fn sorted(texts: impl Iterator<Item = String>, separator: &str) -> String {
-            let mut texts: Vec<String> = texts.collect();
-            texts.sort_unstable();
-            texts.join(separator)
-        }
         match self {
             Edn::Nil => f.write_str("nil"),
             Edn::Bool(bool) => write!(f, "{bool}"),
@@ -377,26 +413,33 @@ impl fmt::Display for Edn<'_> {
             Edn::Text(text) => write!(f, "{text:?}"),
             Edn::Char(word) => write!(f, "\\{word}"),
             Edn::Keyword(word) => write!(f, ":{word}"),
+            Edn::Tagged(tag, element) => write!(f, "#{tag} {element}"),
             Edn::Sequence(elements) => {
                 f.write_str("[")?;
                 for (index, element) in elements.iter().enumerate() {
-                    write!(f, "{}{element}", if index == 0 { "" } else { " " })?;
+                    let separator = if index == 0 { "" } else { " " };
+                    write!(f, "{separator}{element}")?;
                 }
                 f.write_str("]")
             }
+
+            // The order within a set or a map has no meaning, so it must not affect the text.
             Edn::Set(elements) => {
-                write!(f, "#{{{}}}", sorted(elements.iter().map(Edn::to_string), " "))
+                let elements = elements.iter().map(Edn::to_string);
+                write!(f, "#{{{}}}", join_sorted(elements, " "))
             }
             Edn::Map(entries) => {
-                write!(
-                    f,
-                    "{{{}}}",
-                    sorted(entries.iter().map(|(key, value)| format!("{key} {value}")), ", ")
-                )
+                let entries = entries.iter().map(|(key, value)| format!("{key} {value}"));
+                write!(f, "{{{}}}", join_sorted(entries, ", "))
             }
-            Edn::Tagged(tag, element) => write!(f, "#{tag} {element}"),
         }
     }
+}
+
+fn join_sorted(texts: impl Iterator<Item = String>, separator: &str) -> String {
+    let mut texts: Vec<String> = texts.collect();
+    texts.sort_unstable();
+    texts.join(separator)
 }
 
 impl fmt::Debug for Edn<'_> {

@@ -1,80 +1,25 @@
-//! Exports the history of a name as that of a compare-and-set register, in two formats, for
-//! checkers that have no model of names.
+//! Writes the history of a register in two of Jepsen's formats, so that other checkers can confirm
+//! a verdict.
 //!
-//! Each grant gets a number, and an initial write of 0 represents a free name. A registration swaps
-//! 0 for the grant's number, a deletion swaps it back, and a lookup is a read. A lease can expire
-//! at any time after its TTL.
+//! Both formats list *events* in the order of time. A call has two events: its invocation, and its
+//! completion, which is `:ok`, `:fail`, or `:info` if the outcome is unknown. A read of 1 is
+//! written like this in EDN, and in the log format:
 //!
-//! A register cannot express that fencing tokens increase, or that a deletion without a fencing
-//! token found an owner. Every linearizable name is therefore a linearizable register, but the
-//! converse does not hold.
+//! ```text
+//! {:process 0, :type :invoke, :f :read, :value nil}
+//! {:process 0, :type :ok, :f :read, :value 1}
+//!
+//! INFO  jepsen.util - 0   :invoke :read   nil
+//! INFO  jepsen.util - 0   :ok     :read   1
+//! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::Arc;
 
 use crate::call::Call;
-use crate::specs::names::{NameCall, NameOp, NameRet};
-use crate::specs::registers::{KeyedRegisterCall, RegisterOp, RegisterRet, Value};
-use crate::specs::token::TokenValue;
+use crate::specs::registers::{RegisterOp, RegisterRet};
 
-type NameHistory<'a> = [&'a Call<NameOp, NameRet>];
 type RegisterCall = Call<RegisterOp, RegisterRet>;
-
-/// Value of a name that nobody holds.
-const NOBODY: i64 = 0;
-
-/// Converts the calls of each name with [`register`].
-pub fn registers(calls: &[NameCall]) -> BTreeMap<String, Vec<RegisterCall>> {
-    let mut names = BTreeMap::<&String, Vec<&Call<NameOp, NameRet>>>::new();
-    for NameCall { name, call } in calls {
-        names.entry(name).or_default().push(call);
-    }
-    names.into_iter().map(|(name, calls)| (name.clone(), register(&calls))).collect()
-}
-
-/// Returns the registers that stand for names, together with those of `lin-kv`.
-pub fn all_registers(
-    names: &[NameCall],
-    plain: &[KeyedRegisterCall],
-) -> BTreeMap<String, Vec<RegisterCall>> {
-    let mut all = registers(names);
-    for KeyedRegisterCall { key, call } in plain {
-        all.entry(key.clone()).or_default().push(call.clone());
-    }
-    all
-}
-
-/// Converts the calls on a name to calls on a register that is initially nil. They follow the write
-/// of 0, in invocation order.
-pub fn register(calls: &NameHistory) -> Vec<RegisterCall> {
-    let numbers = GrantNumbers::of(calls);
-    // All times are shifted by two, so that the initial write completes before anything else
-    // begins.
-    let first = calls.iter().map(|call| call.process + 1).max().unwrap_or(0);
-    let mut register = vec![Call {
-        process: first,
-        op: RegisterOp::Write(Value::Int(NOBODY)),
-        invoke: 0,
-        complete: Some(1),
-        result: Some(RegisterRet::Done),
-    }];
-    let mut rest: Vec<RegisterCall> = calls
-        .iter()
-        .filter_map(|call| {
-            let (op, result) = numbers.register_op(&call.op, call.result.as_ref())?;
-            // A register can only express that a lease may have expired, so that call stays open.
-            let complete = match call.op {
-                NameOp::LeaseEnds { .. } => None,
-                _ => call.complete.map(|complete| complete + 2),
-            };
-            Some(Call { process: call.process, op, invoke: call.invoke + 2, complete, result })
-        })
-        .collect();
-    rest.sort_by_key(|call| call.invoke);
-    register.append(&mut rest);
-    register
-}
 
 /// Writes a register's history in Jepsen's EDN, one event on each line, as Knossos reads it.
 pub fn edn(calls: &[RegisterCall]) -> String {
@@ -84,260 +29,123 @@ pub fn edn(calls: &[RegisterCall]) -> String {
 /// Writes the histories of several registers in Jepsen's EDN. Each value is a pair `[key value]`,
 /// as in Jepsen's `independent`.
 pub fn edn_of_many(registers: &BTreeMap<String, Vec<RegisterCall>>) -> String {
-    registers.iter().map(|(key, calls)| write_edn(calls, Some(&edn_text(key)))).collect()
+    registers.iter().map(|(key, calls)| write_edn(calls, Some(&quote(key)))).collect()
 }
 
 /// Writes a register's history in Jepsen's log format of 2014, which porcupine reads.
 pub fn log(calls: &[RegisterCall]) -> String {
     let mut text = String::new();
-    for LogLine { call, kind } in log_lines(calls) {
-        let f = f(call);
-        let operands = |read| value(call, read);
-        let value_text = match (kind, &call.op) {
-            ("invoke", _) => operands(false),
-            ("info", _) => ":timed-out".to_owned(),
-            (_, _) => operands(true),
+    for event in events(calls) {
+        let process = event.call.process;
+        let kind = event.kind.keyword();
+        let function = event.function();
+        // This format has the error in place of the value.
+        let value = match event.kind {
+            EventKind::Info => ":timed-out".to_owned(),
+            EventKind::Invoke | EventKind::Ok | EventKind::Fail => event.value(),
         };
-        let _ = writeln!(text, "INFO  jepsen.util - {}\t:{kind}\t:{f}\t{value_text}", call.process);
+        let _ = writeln!(text, "INFO  jepsen.util - {process}\t{kind}\t{function}\t{value}");
     }
     text
 }
 
 fn write_edn(calls: &[RegisterCall], key: Option<&str>) -> String {
     let mut text = String::new();
-    for LogLine { call, kind } in log_lines(calls) {
-        let value_text = value(call, kind == "ok");
-        let value_text =
-            key.map_or_else(|| value_text.clone(), |key| format!("[{key} {value_text}]"));
-        let _ = writeln!(
-            text,
-            "{{:process {}, :type :{kind}, :f :{}, :value {value_text}}}",
-            call.process,
-            f(call)
-        );
+    for event in events(calls) {
+        let process = event.call.process;
+        let kind = event.kind.keyword();
+        let function = event.function();
+        let value = match key {
+            Some(key) => format!("[{key} {}]", event.value()),
+            None => event.value(),
+        };
+        let _ =
+            writeln!(text, "{{:process {process}, :type {kind}, :f {function}, :value {value}}}");
     }
     text
 }
 
-/// Line of a log: the invocation of a call, or its end.
-struct LogLine<'a> {
-    call: &'a RegisterCall,
-    kind: &'static str,
-}
-
-/// Returns invocations and responses in order. Open calls end last.
-fn log_lines(calls: &[RegisterCall]) -> Vec<LogLine<'_>> {
-    let mut log_lines = Vec::with_capacity(2 * calls.len());
+/// Returns the events of all calls in the order of time. Calls that never returned complete last.
+fn events(calls: &[RegisterCall]) -> Vec<Event<'_>> {
+    let mut events = Vec::with_capacity(2 * calls.len());
     for call in calls {
-        log_lines.push((call.invoke, 0, LogLine { call, kind: "invoke" }));
-        let (at, kind) = match (call.complete, &call.result) {
-            (Some(at), Some(RegisterRet::Mismatch)) => (at, "fail"),
-            (Some(at), _) => (at, "ok"),
-            (None, _) => (u64::MAX, "info"),
+        let kind = match (call.complete, &call.result) {
+            (None, _) => EventKind::Info,
+            (Some(_), Some(RegisterRet::Mismatch)) => EventKind::Fail,
+            (Some(_), _) => EventKind::Ok,
         };
-        log_lines.push((at, 1, LogLine { call, kind }));
+        events.push(Event { call, time: call.invoke, kind: EventKind::Invoke });
+        events.push(Event { call, time: call.complete.unwrap_or(u64::MAX), kind });
     }
-    log_lines.sort_by_key(|(at, last, _)| (*at, *last));
-    log_lines.into_iter().map(|(_, _, line)| line).collect()
+
+    // At equal times invocations come first, because calls whose times touch are concurrent.
+    events.sort_by_key(|event| (event.time, event.kind != EventKind::Invoke));
+    events
 }
 
-fn f(call: &RegisterCall) -> &'static str {
-    match call.op {
-        RegisterOp::Read => "read",
-        RegisterOp::Write(_) => "write",
-        RegisterOp::Cas(..) => "cas",
+/// The invocation or the completion of a call.
+struct Event<'a> {
+    call: &'a RegisterCall,
+    time: u64,
+    kind: EventKind,
+}
+
+impl Event<'_> {
+    /// Returns the event's `:f`, which names the operation.
+    fn function(&self) -> &'static str {
+        match self.call.op {
+            RegisterOp::Read => ":read",
+            RegisterOp::Write(_) => ":write",
+            RegisterOp::Cas(..) => ":cas",
+        }
+    }
+
+    /// Returns the event's `:value`: the arguments of a change, or the result of a completed read.
+    fn value(&self) -> String {
+        match (&self.call.op, &self.call.result) {
+            (RegisterOp::Read, Some(RegisterRet::Read(read))) if self.kind == EventKind::Ok => {
+                format!("{read:?}")
+            }
+            (RegisterOp::Read, _) => "nil".to_owned(),
+            (RegisterOp::Write(written), _) => format!("{written:?}"),
+            (RegisterOp::Cas(old, new), _) => format!("[{old:?} {new:?}]"),
+        }
     }
 }
 
-/// Returns the value of a call. A read has the result, if `answered` is true.
-fn value(call: &RegisterCall, responded: bool) -> String {
-    match (&call.op, &call.result) {
-        (RegisterOp::Read, Some(RegisterRet::Read(read))) if responded => format!("{read:?}"),
-        (RegisterOp::Read, _) => "nil".to_owned(),
-        (RegisterOp::Write(written), _) => format!("{written:?}"),
-        (RegisterOp::Cas(old, new), _) => format!("[{old:?} {new:?}]"),
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EventKind {
+    Invoke,
+    Ok,
+    /// A compare-and-set found another value.
+    Fail,
+    /// The call never returned.
+    Info,
+}
+
+impl EventKind {
+    fn keyword(self) -> &'static str {
+        match self {
+            EventKind::Invoke => ":invoke",
+            EventKind::Ok => ":ok",
+            EventKind::Fail => ":fail",
+            EventKind::Info => ":info",
+        }
     }
 }
 
 /// Quotes a text in EDN, which has the escapes of Java.
-fn edn_text(text: &str) -> String {
+fn quote(text: &str) -> String {
     let mut quoted = String::from("\"");
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => quoted.extend(['\\', c]),
+    for char in text.chars() {
+        match char {
+            '"' | '\\' => quoted.extend(['\\', char]),
             '\n' => quoted.push_str("\\n"),
             '\t' => quoted.push_str("\\t"),
             '\r' => quoted.push_str("\\r"),
-            c => quoted.push(c),
+            _ => quoted.push(char),
         }
     }
     quoted.push('"');
     quoted
-}
-
-type Holder<'a> = (&'a Arc<str>, Option<&'a TokenValue>);
-
-struct GrantNumbers<'a> {
-    numbers: BTreeMap<(&'a str, Option<String>), i64>,
-    /// Owners with a grant whose token is uncertain. All grants of such an owner have one number.
-    ambiguous: BTreeSet<&'a str>,
-    /// Owners for which an open call may have created a grant, with its fencing token if a result
-    /// revealed it.
-    open: BTreeMap<&'a str, Option<&'a TokenValue>>,
-    owners: BTreeMap<String, &'a Arc<str>>,
-}
-
-impl<'a> GrantNumbers<'a> {
-    fn of(calls: &NameHistory<'a>) -> Self {
-        let mut granted = BTreeSet::new();
-        let mut shown = BTreeMap::<&str, BTreeMap<String, &TokenValue>>::new();
-        let mut numbers = Self {
-            numbers: BTreeMap::new(),
-            ambiguous: BTreeSet::new(),
-            open: BTreeMap::new(),
-            owners: BTreeMap::new(),
-        };
-        for call in calls {
-            for (owner, token) in holders(call) {
-                match token {
-                    Some(token) => {
-                        numbers.owners.insert(text(token), owner);
-                        shown.entry(owner).or_default().insert(text(token), token);
-                    }
-                    None => drop(numbers.ambiguous.insert(owner)),
-                }
-            }
-            match (&call.op, &call.result) {
-                (NameOp::Register { .. }, Some(NameRet::Granted { token: Some(token) })) => {
-                    granted.insert(text(token));
-                }
-                (NameOp::Register { owner }, None) => {
-                    // If there are several such calls, nobody can tell which one made the grant.
-                    if numbers.open.insert(owner, None).is_some() {
-                        numbers.ambiguous.insert(owner);
-                    }
-                }
-                (_, _) => {}
-            }
-        }
-        for (owner, token) in &mut numbers.open {
-            let known =
-                shown.get(owner).into_iter().flatten().filter(|(text, _)| !granted.contains(*text));
-            match known.map(|(_, token)| *token).collect::<Vec<_>>()[..] {
-                [] => {}
-                [one] => *token = Some(one),
-                [..] => drop(numbers.ambiguous.insert(owner)),
-            }
-        }
-        for call in calls {
-            let open = match (&call.op, &call.result) {
-                (NameOp::Register { owner }, None) => Some((owner, numbers.open[&**owner])),
-                (_, _) => None,
-            };
-            for holder in holders(call).into_iter().chain(open) {
-                let next = numbers.numbers.len() as i64 + NOBODY + 1;
-                let key = numbers.key(holder);
-                numbers.numbers.entry(key).or_insert(next);
-            }
-        }
-        numbers
-    }
-
-    fn key(&self, (owner, token): Holder<'a>) -> (&'a str, Option<String>) {
-        (owner, if self.ambiguous.contains(&**owner) { None } else { token.map(text) })
-    }
-
-    fn number(&self, holder: Holder<'a>) -> Value {
-        Value::Int(self.numbers[&self.key(holder)])
-    }
-
-    /// Returns the operation that deletes the owner's grant, or `None` if the owner never had one.
-    fn lease_end(&self, owner: &'a Arc<str>) -> Option<RegisterOp> {
-        let of_owner =
-            |((holder, _), number): (&(&str, _), &i64)| (*holder == &**owner).then_some(*number);
-        match self.numbers.iter().filter_map(of_owner).collect::<Vec<_>>()[..] {
-            [] => None,
-            [number] => Some(RegisterOp::Cas(Value::Int(number), Value::Int(NOBODY))),
-            // Any of several grants may be the current one.
-            [..] => Some(RegisterOp::Write(Value::Int(NOBODY))),
-        }
-    }
-
-    /// Returns the register operation for a call, or `None` if the call has no equivalent.
-    fn register_op(
-        &self,
-        op: &'a NameOp,
-        ret: Option<&'a NameRet>,
-    ) -> Option<(RegisterOp, Option<RegisterRet>)> {
-        let nobody = || Value::Int(NOBODY);
-        let read = |value| (RegisterOp::Read, Some(RegisterRet::Read(value)));
-        let done = |op| (op, Some(RegisterRet::Done));
-        let ends = |token: &'a Option<TokenValue>| {
-            let owner =
-                token.as_ref().and_then(|token| Some((*self.owners.get(&text(token))?, token)));
-            match owner {
-                Some((owner, token)) => {
-                    RegisterOp::Cas(self.number((owner, Some(token))), nobody())
-                }
-                // The owner is unknown.
-                None => RegisterOp::Write(nobody()),
-            }
-        };
-        Some(match (op, ret) {
-            (NameOp::Register { owner }, Some(NameRet::Granted { token })) => {
-                done(RegisterOp::Cas(nobody(), self.number((owner, token.as_ref()))))
-            }
-            (NameOp::Register { owner }, None) => {
-                (RegisterOp::Cas(nobody(), self.number((owner, self.open[&**owner]))), None)
-            }
-            (NameOp::Register { owner }, Some(NameRet::Held { token })) => {
-                read(self.number((owner, token.as_ref())))
-            }
-            (NameOp::Unregister { token }, Some(NameRet::EndedNow)) => done(ends(token)),
-            (
-                NameOp::Unregister { token: Some(token) },
-                Some(NameRet::EndedBefore | NameRet::NeverIssued),
-            ) => {
-                // If a number stands for several grants, another one may be the current one.
-                let owner = self
-                    .owners
-                    .get(&text(token))
-                    .filter(|owner| !self.ambiguous.contains(owner.as_ref()))?;
-                let number = self.number((owner, Some(token)));
-                (RegisterOp::Cas(number, nobody()), Some(RegisterRet::Mismatch))
-            }
-            (NameOp::Unregister { token: None }, Some(NameRet::EndedBefore)) => read(nobody()),
-            (NameOp::Unregister { token }, None) => (ends(token), None),
-            (NameOp::LeaseEnds { owner }, _) => (self.lease_end(owner)?, None),
-            (_, Some(NameRet::Nobody)) => read(nobody()),
-            (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
-                read(self.number((owner, token.as_ref())))
-            }
-            (NameOp::Whereis, _)
-            | (_, Some(NameRet::Granted { .. } | NameRet::Held { .. } | NameRet::EndedNow))
-            | (_, Some(NameRet::EndedBefore | NameRet::NeverIssued | NameRet::LeaseOver)) => {
-                return None;
-            }
-        })
-    }
-}
-
-/// Returns the owners that a call's result shows.
-fn holders(call: &Call<NameOp, NameRet>) -> Vec<Holder<'_>> {
-    match (&call.op, &call.result) {
-        (
-            NameOp::Register { owner },
-            Some(NameRet::Granted { token } | NameRet::Held { token }),
-        ) => {
-            vec![(owner, token.as_ref())]
-        }
-        (_, Some(NameRet::Taken { owner, token } | NameRet::Found { owner, token })) => {
-            vec![(owner, token.as_ref())]
-        }
-        (_, _) => Vec::new(),
-    }
-}
-
-fn text(token: &TokenValue) -> String {
-    format!("{token:?}")
 }

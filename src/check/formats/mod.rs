@@ -2,12 +2,14 @@
 //!
 //! - [`edn`]: the notation of Clojure's values
 //! - [`jepsen`]: reads the files of Jepsen, Maelstrom, Knossos and porcupine
+//! - [`grants`]: converts the history of a name to that of a register
 //! - [`export`]: writes histories for other checkers
 //!
 //! A history is read in full or not at all, so that no verdict rests on a part of a file.
 
 pub mod edn;
 pub mod export;
+pub mod grants;
 pub mod jepsen;
 
 use std::fmt;
@@ -100,7 +102,8 @@ impl FormatError {
 
 /// Returns the line of a byte, counted from 1.
 fn line_of(text: &str, byte: usize) -> usize {
-    1 + text.as_bytes()[..byte.min(text.len())].iter().filter(|&&byte| byte == b'\n').count()
+    let before = &text.as_bytes()[..byte.min(text.len())];
+    1 + before.iter().filter(|&&other| other == b'\n').count()
 }
 
 /// The result for a history, with a caveat if it depends on an assumption.

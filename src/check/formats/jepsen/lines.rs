@@ -7,8 +7,10 @@
 //! 2024-01-02 03:04:05,678{GMT} INFO [jepsen worker 0] jepsen.print: 0 :ok :read 1
 //! ```
 //!
-//! Other lines of a log are skipped, unless they look like a part of an event. A log of a complete
-//! run must also account for every call: with a completion, or by saying that its process crashed.
+//! A lost event can change the verdict, so most of this file looks for damage. Other lines of a log
+//! are skipped only if they do not look like a part of an event. A log of a complete run must also
+//! account for every call: with a completion, or by saying that its process crashed. After its last
+//! event, a log may go on with Jepsen's *analysis*, which quotes events that must not count twice.
 //!
 //! A failed call had no effect and reveals nothing. Logs in the first format are an exception, as
 //! in porcupine: a `:cas` that failed without an error observed a different value. This rule
@@ -20,196 +22,319 @@ use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
 use crate::formats::edn::{Edn, EdnReader};
 
+/// The loggers that write events, and the separators between a logger and its message.
+const EVENT_LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
+const SEPARATORS: [&str; 3] = [" - ", ": ", " "];
+/// The beginning of every event in the first format above.
+const OLD_LOG_PREFIX: &str = "INFO  jepsen.util - ";
+/// The logger that reports the phases of a run, and the phrases that mark those phases.
+const CORE_LOGGER: &str = "jepsen.core";
+const RUN_BEGINS: [&str; 2] = ["Running test", "Relative time begins now"];
+const RUN_IS_COMPLETE: [&str; 2] = ["Run complete", "Analyzing"];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LineFormat {
+    /// Only events, as in `history.txt`.
     Table,
+    /// Events among other messages, as in `jepsen.log`.
     Log,
 }
 
 /// Detects the format, or returns `None` if the text matches neither.
 pub(super) fn recognise(text: &str) -> Option<LineFormat> {
-    if text.lines().filter_map(message).any(|message| Columns::of(message).is_some()) {
-        Some(LineFormat::Log)
-    } else if text.lines().any(|line| Columns::of(line).is_some()) {
-        Some(LineFormat::Table)
-    } else {
-        // A run that ended before its first call.
-        text.lines()
-            .any(|line| line.contains("INFO") && line.contains(" jepsen."))
-            .then_some(LineFormat::Log)
+    if text.lines().filter_map(logged_message).any(is_event) {
+        return Some(LineFormat::Log);
     }
+    if text.lines().any(is_event) {
+        return Some(LineFormat::Table);
+    }
+    // A run that ended before its first call leaves a log without events.
+    if text.lines().any(|line| line.contains("INFO") && line.contains(" jepsen.")) {
+        return Some(LineFormat::Log);
+    }
+    None
 }
 
+/// Adds all events of the text to `log`.
 pub(super) fn read<'a>(
     text: &'a str,
     format: LineFormat,
     log: &mut CallLog<'a>,
 ) -> Result<(), FormatError> {
-    let mut only_cas_fails_plainly = true;
-    // An error message may span many lines.
-    let mut in_error = false;
-    // After the last event, a log may repeat events in its analysis, or begin another run.
-    let mut must_be_last: Option<FormatError> = None;
-    let mut last_event = 0;
-    let mut may_have_ended = false;
-    let mut is_complete = false;
-    let mut crashed = HashSet::new();
-    let prefix = event_prefix(text);
-    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let error =
-            |message: &str| FormatError::new(number, format!("{message}. Fix or remove this line"));
-        let said =
-            if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
-        let Some(said) = said.filter(|said| format == LineFormat::Table || !said.trim().is_empty())
-        else {
-            if Columns::of(line).is_some()
-                || is_end_of_event(line)
-                || is_beginning_of(&prefix, line)
-            {
-                let stray = error(
-                    "this may be a damaged event, or one that is not from jepsen.util or \
-                     jepsen.print",
-                );
-                if !may_have_ended {
-                    return Err(stray);
+    let mut reader = LineReader::new(text, format);
+    for (number, line) in (1..).zip(text.lines()) {
+        if let Some(event) = reader.read_line(number, line)? {
+            log.push(event)?;
+        }
+    }
+
+    reader.check_no_completion_is_lost(log)?;
+    reader.check_last_line(text)?;
+    log.failed_cas_is_mismatch = reader.failed_cas_is_mismatch;
+    Ok(())
+}
+
+/// The knowledge that is carried from one line to the next.
+struct LineReader<'a> {
+    format: LineFormat,
+    /// The text with which this log begins an event, without its digits.
+    event_prefix: String,
+    /// The line of the latest event, or 0 before the first one.
+    last_event_line: usize,
+    /// True if the latest event may have an error message, which can span many lines.
+    is_in_error_message: bool,
+    /// The progress of the run, according to the lines since the latest event.
+    phase: Phase,
+    /// The error for a line that is acceptable only if no further event follows.
+    error_if_events_follow: Option<FormatError>,
+    /// The processes that the log reports as crashed. Their last calls have no completion.
+    crashed: HashSet<&'a str>,
+    /// True as long as the log qualifies for porcupine's rule about a failed `:cas`.
+    failed_cas_is_mismatch: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// The core logger has written something, so the analysis may have begun.
+    MayHaveEnded,
+    /// The core logger has reported the end of the run.
+    Complete,
+}
+
+impl<'a> LineReader<'a> {
+    fn new(text: &str, format: LineFormat) -> Self {
+        Self {
+            format,
+            event_prefix: event_prefix(text),
+            last_event_line: 0,
+            is_in_error_message: false,
+            phase: Phase::Running,
+            error_if_events_follow: None,
+            crashed: HashSet::new(),
+            failed_cas_is_mismatch: true,
+        }
+    }
+
+    /// Returns the event of a client, or `None` if the line can be skipped.
+    fn read_line(
+        &mut self,
+        number: usize,
+        line: &'a str,
+    ) -> Result<Option<LogEvent<'a>>, FormatError> {
+        if line.trim().is_empty() {
+            return Ok(None);
+        }
+
+        let message = match self.format {
+            LineFormat::Table => without_brackets(line),
+            LineFormat::Log => match logged_message(line) {
+                Some(message) if !message.trim().is_empty() => message,
+                Some(_) | None => {
+                    self.skip_other_line(number, line)?;
+                    return Ok(None);
                 }
-                must_be_last.get_or_insert(stray);
-            } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
-                must_be_last.get_or_insert(FormatError::new(
-                    number,
-                    "a second run begins. Check each run separately",
-                ));
-            }
-            crashed.extend(crashed_process(line));
-            may_have_ended |= line.contains("jepsen.core");
-            is_complete |= line.contains("jepsen.core")
-                && RUN_IS_COMPLETE.iter().any(|words| line.contains(words));
-            continue;
+            },
         };
-        let Some(columns) = Columns::of(said) else {
-            if resembles_event(said) || (format == LineFormat::Table && !in_error) {
-                return Err(error("expected a process, and then :invoke, :ok, :fail or :info"));
+
+        // A logger writes other messages too, but a table has only events and their errors.
+        let Some(columns) = Columns::of(message) else {
+            let must_be_event = self.format == LineFormat::Table && !self.is_in_error_message;
+            if must_be_event || resembles_event(message) {
+                let problem = "expected a process, and then :invoke, :ok, :fail or :info";
+                return Err(line_error(number, problem));
             }
-            continue;
+            return Ok(None);
         };
-        if let Some(error) = must_be_last {
+
+        // This is an event, so the run has not ended after all.
+        if let Some(error) = self.error_if_events_follow.take() {
             return Err(error);
         }
-        if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1
-        {
-            return Err(error("this event is appended to a truncated line"));
+        if self.format == LineFormat::Log && prefix_of(line, message).matches("INFO").count() > 1 {
+            return Err(line_error(number, "this event is appended to a truncated line"));
         }
-        last_event = number;
-        may_have_ended = false;
-        is_complete = false;
+        self.last_event_line = number;
+        self.phase = Phase::Running;
+
+        // The value of the nemesis is not parsed, and may continue on the next line.
         if is_nemesis(columns.process) {
-            in_error = true;
-            continue;
+            self.is_in_error_message = true;
+            return Ok(None);
         }
-        let (event, has_error) = columns.event(number).map_err(|message| error(&message))?;
-        in_error = has_error;
-        // Old logs have the error in place of the value.
-        let has_reason = matches!(event.value, Edn::Keyword(_));
-        let other_failure =
-            event.kind == Kind::Fail && (has_error || event.f != "cas" && !has_reason);
-        only_cas_fails_plainly &= line.starts_with(OLD_LOG) && !other_failure;
-        log.push(event)?;
+
+        let parsed = columns.parse(number).map_err(|problem| line_error(number, &problem))?;
+        self.is_in_error_message = parsed.has_error;
+        if !line.starts_with(OLD_LOG_PREFIX) || parsed.makes_failures_ambiguous() {
+            self.failed_cas_is_mismatch = false;
+        }
+        Ok(Some(parsed.event))
     }
-    let lost = log
-        .calls
-        .iter()
-        .find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
-    // A line that seemed to belong to the analysis may also be the missing completion.
-    if let Some(call) = lost
-        && (is_complete || must_be_last.is_some())
-    {
-        let advice = "Check the run's history.edn, or add the lost line";
-        return Err(call
-            .invocation
-            .error(format!("the run ended, but this operation has no completion. {advice}")));
+
+    /// Skips a line of a log that is not a message of an event logger, and notes what the line
+    /// says about the run.
+    fn skip_other_line(&mut self, number: usize, line: &'a str) -> Result<(), FormatError> {
+        if is_event(line) || is_end_of_event(line) || is_beginning_of(&self.event_prefix, line) {
+            let problem =
+                "this may be a damaged event, or one that is not from jepsen.util or jepsen.print";
+            let error = line_error(number, problem);
+            if self.phase == Phase::Running {
+                return Err(error);
+            }
+            // The line may be a quotation in the analysis.
+            self.error_if_events_follow.get_or_insert(error);
+        } else if self.last_event_line > 0 && contains_any(line, &RUN_BEGINS) {
+            let error = FormatError::new(number, "a second run begins. Check each run separately");
+            self.error_if_events_follow.get_or_insert(error);
+        }
+
+        self.crashed.extend(crashed_process(line));
+        if line.contains(CORE_LOGGER) && self.phase != Phase::Complete {
+            let is_complete = contains_any(line, &RUN_IS_COMPLETE);
+            self.phase = if is_complete { Phase::Complete } else { Phase::MayHaveEnded };
+        }
+        Ok(())
     }
-    log.failed_cas_is_mismatch = only_cas_fails_plainly;
-    torn_end(text, format, last_event).map_or(Ok(()), Err)
+
+    /// Rejects the log of a finished run in which a call has no completion.
+    fn check_no_completion_is_lost(&self, log: &CallLog) -> Result<(), FormatError> {
+        // An interrupted run may leave calls pending. However, a line that seemed to belong to the
+        // analysis may also be the missing completion.
+        if self.phase != Phase::Complete && self.error_if_events_follow.is_none() {
+            return Ok(());
+        }
+
+        for call in &log.calls {
+            if call.completion.is_none() && !self.crashed.contains(&*call.invocation.process) {
+                return Err(call.invocation.error(
+                    "the run ended, but this operation has no completion. Check the run's \
+                     history.edn, or add the lost line",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a last line that lacks a newline, if it may be a truncated event.
+    fn check_last_line(&self, text: &str) -> Result<(), FormatError> {
+        let Some((before, last)) = text.rsplit_once('\n') else { return Ok(()) };
+        if last.trim().is_empty() {
+            return Ok(());
+        }
+
+        let number = text.matches('\n').count() + 1;
+        let is_suspect = if number == self.last_event_line {
+            ends_with_truncated_value(last, before)
+        } else {
+            // The line may have been cut off before it became recognisable as an event.
+            let follows_event = number == self.last_event_line + 1;
+            self.format == LineFormat::Log && follows_event && !last.contains(" jepsen.core")
+        };
+        if is_suspect {
+            let message = "the last line may be truncated. Remove it, or end it with a newline";
+            return Err(FormatError::new(number, message));
+        }
+        Ok(())
+    }
 }
 
-const OLD_LOG: &str = "INFO  jepsen.util - ";
-const RUN_BEGINS: [&str; 2] = ["Running test", "Relative time begins now"];
-const RUN_IS_COMPLETE: [&str; 2] = ["Run complete", "Analyzing"];
-
-/// Returns the process of a line such as `Process 4 crashed`. Its call has no completion in a log.
-fn crashed_process(line: &str) -> Option<&str> {
-    let (process, rest) = word(line.split_once("Process ")?.1);
-    (rest.starts_with("crashed") || rest.starts_with("indeterminate")).then_some(process)
+fn line_error(number: usize, problem: &str) -> FormatError {
+    FormatError::new(number, format!("{problem}. Fix or remove this line"))
 }
 
-/// Strips the digits from a text, because the prefixes of a log's events differ only in their
-/// digits.
-fn shape(text: &str) -> impl Iterator<Item = char> {
-    text.chars().filter(|char| !char.is_ascii_digit())
+/// A text that begins like an event: with a process and a type.
+struct Columns<'a> {
+    process: &'a str,
+    kind: Kind,
+    /// The operation, its value, and an optional error.
+    rest: &'a str,
 }
 
-/// Returns what a log writes before the first event of a client.
-fn event_prefix(text: &str) -> String {
-    let prefix = text.lines().find_map(|line| {
-        let said = message(line)?;
-        (!is_nemesis(Columns::of(said)?.process)).then(|| &line[..line.len() - said.len()])
-    });
-    shape(prefix.unwrap_or_default()).collect()
+impl<'a> Columns<'a> {
+    fn of(text: &'a str) -> Option<Self> {
+        // Between tabs, the name of a process may have spaces.
+        let (process, rest) = match text.split_once('\t') {
+            Some((first, rest)) if !first.contains(" :") => (first, rest),
+            Some(_) | None => split_word(text),
+        };
+        let process = process.trim();
+        let (kind, rest) = split_word(rest);
+        let kind = parse_kind(kind)?;
+
+        // A line of an EDN map, such as `{:type :ok`, is not an event.
+        if process.is_empty() || process.ends_with(":type") {
+            return None;
+        }
+        Some(Self { process, kind, rest })
+    }
+
+    /// Parses the rest of the event, or describes the problem with it.
+    fn parse(self, line: usize) -> Result<ParsedLine<'a>, String> {
+        let Self { process, kind, rest } = self;
+        let mut reader = EdnReader::new(rest);
+        let Ok(Some((_, Edn::Keyword(function)))) = reader.next_element() else {
+            return Err("expected an operation such as :read after the type".to_owned());
+        };
+        let Some((_, value)) = reader.next_element().map_err(|error| error.message)? else {
+            return Err("the value is missing".to_owned());
+        };
+
+        // The remainder is an error message. After `:invoke` or `:ok` it needs a column of its own,
+        // because it could otherwise be a part of the value.
+        let error = reader.rest().trim_end();
+        let has_error = !error.is_empty();
+        if matches!(kind, Kind::Invoke | Kind::Ok) && has_error && !error.starts_with('\t') {
+            return Err("more than one value follows the operation".to_owned());
+        }
+        if error.contains("\t:invoke\t") || error.contains("\t:ok\t") {
+            return Err("two events are on one line".to_owned());
+        }
+
+        let event =
+            LogEvent { line, process: process.to_owned(), kind, function, key: None, value };
+        Ok(ParsedLine { event, has_error })
+    }
 }
 
-/// Returns whether a line is truncated within the prefix of an event.
-fn is_beginning_of(prefix: &str, line: &str) -> bool {
-    let mut expected = prefix.chars();
-    shape(line).next().is_some() && shape(line).all(|char| expected.next() == Some(char))
+struct ParsedLine<'a> {
+    event: LogEvent<'a>,
+    /// True if an error message follows the value.
+    has_error: bool,
 }
 
-/// Returns whether a line may be an event whose beginning is lost or damaged.
-fn is_end_of_event(line: &str) -> bool {
-    const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let is_event = |words: &[&str]| {
-        words[0].parse::<u64>().is_ok() && TYPES.contains(&words[1]) && words[2].starts_with(':')
-    };
-    let begins_in_type = matches!(words[..], [first, f, ..]
-        if f.starts_with(':') && TYPES.iter().any(|kind| kind.ends_with(first)));
-    line.contains("\t:") || begins_in_type || words.windows(3).any(is_event)
+impl ParsedLine<'_> {
+    /// Returns whether this event shows that a failed `:cas` in its log need not be a mismatch.
+    fn makes_failures_ambiguous(&self) -> bool {
+        if self.event.kind != Kind::Fail {
+            return false;
+        }
+        // Old logs have the reason of a failure in place of the value, such as `:timed-out`.
+        let has_reason = matches!(self.event.value, Edn::Keyword(_));
+        self.has_error || (self.event.function != "cas" && !has_reason)
+    }
 }
 
-/// Returns an error if the last line lacks a newline and may be a truncated event. A value counts
-/// as truncated if it is a prefix of another value in the file: `1` may have been `12`.
-fn torn_end(text: &str, format: LineFormat, last_event: usize) -> Option<FormatError> {
-    let (before, last) = text.rsplit_once('\n').filter(|(_, last)| !last.trim().is_empty())?;
-    let number = before.matches('\n').count() + 2;
-    let torn = if number == last_event {
-        let end = last.rsplit(char::is_whitespace).next().filter(|end| !end.is_empty())?;
-        let events = before.lines().filter_map(|line| Columns::of(message(line).unwrap_or(line)));
-        let mut words =
-            events.flat_map(|columns| word(columns.rest).1.split([' ', '\t', '[', ']']));
-        words.any(|word| word.len() > end.len() && word.starts_with(end))
-    } else {
-        format == LineFormat::Log && number == last_event + 1 && !last.contains(" jepsen.core")
-    };
-    torn.then(|| {
-        FormatError::new(
-            number,
-            "the last line may be truncated. Remove it, or end it with a newline",
-        )
-    })
+fn is_event(text: &str) -> bool {
+    Columns::of(text).is_some()
 }
 
 /// Returns the message of a log line, if it is from a logger that writes events.
-fn message(line: &str) -> Option<&str> {
-    let after = ["jepsen.util", "jepsen.print"]
-        .iter()
-        .find_map(|logger| Some(line.split_once(logger)?.1))?;
-    let message = [" - ", ": ", " "].iter().find_map(|separator| after.strip_prefix(separator))?;
+fn logged_message(line: &str) -> Option<&str> {
+    let (_, after) = EVENT_LOGGERS.iter().find_map(|logger| line.split_once(logger))?;
+    let message = SEPARATORS.iter().find_map(|separator| after.strip_prefix(separator))?;
+
     // Some versions put the time first, as in `[ 123 ] `.
-    Some(
-        message
-            .strip_prefix("[ ")
-            .and_then(|rest| rest.split_once(" ] "))
-            .map_or(message, |(_, rest)| rest),
-    )
+    if let Some(timed) = message.strip_prefix("[ ")
+        && let Some((_, rest)) = timed.split_once(" ] ")
+    {
+        return Some(rest);
+    }
+    Some(message)
+}
+
+/// Returns the part of a log line before its message.
+fn prefix_of<'a>(line: &'a str, message: &str) -> &'a str {
+    &line[..line.len() - message.len()]
 }
 
 /// Returns the inside of `[0 :ok :read 1]`, as old examples of Knossos write an event.
@@ -217,67 +342,104 @@ fn without_brackets(line: &str) -> &str {
     line.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(line)
 }
 
+/// Returns the process of a line such as `Process 4 crashed`.
+fn crashed_process(line: &str) -> Option<&str> {
+    let (_, after) = line.split_once("Process ")?;
+    let (process, rest) = split_word(after);
+    let has_crashed = rest.starts_with("crashed") || rest.starts_with("indeterminate");
+    if has_crashed { Some(process) } else { None }
+}
+
+/// Returns the text before the first event of a client. Its digits are removed, because the
+/// prefixes of a log's events differ only in their digits.
+fn event_prefix(text: &str) -> String {
+    for line in text.lines() {
+        if let Some(message) = logged_message(line)
+            && let Some(columns) = Columns::of(message)
+            && !is_nemesis(columns.process)
+        {
+            return without_digits(prefix_of(line, message)).collect();
+        }
+    }
+    String::new()
+}
+
+/// Returns whether a line is truncated within the prefix of an event.
+fn is_beginning_of(prefix: &str, line: &str) -> bool {
+    let is_only_digits = without_digits(line).next().is_none();
+    let mut expected = prefix.chars();
+    !is_only_digits && without_digits(line).all(|char| expected.next() == Some(char))
+}
+
+/// Returns whether a line may be an event whose beginning is lost or damaged.
+fn is_end_of_event(line: &str) -> bool {
+    const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
+    if line.contains("\t:") {
+        return true;
+    }
+
+    // The line may begin within the type, as in `voke :read nil`.
+    let words: Vec<&str> = line.split_whitespace().collect();
+    if let [first, function, ..] = words[..]
+        && function.starts_with(':')
+        && TYPES.iter().any(|kind| kind.ends_with(first))
+    {
+        return true;
+    }
+
+    // A process, a type and an operation may follow any other text.
+    words
+        .windows(3)
+        .any(|run| is_number(run[0]) && TYPES.contains(&run[1]) && run[2].starts_with(':'))
+}
+
+/// Returns whether a message that does not parse as an event may be a damaged one.
+fn resembles_event(message: &str) -> bool {
+    let (first, rest) = split_word(message);
+    is_number(first)
+        || message.contains("\t:")
+        || parse_kind(first).is_some()
+        || rest.trim_start().starts_with(":invoke")
+}
+
+/// Returns whether the last word of a line is a proper prefix of a value in the `earlier` lines.
+/// For example, `1` may have been `12`.
+fn ends_with_truncated_value(line: &str, earlier: &str) -> bool {
+    let last_word = line.rsplit(char::is_whitespace).next().unwrap_or_default();
+    if last_word.is_empty() {
+        return false;
+    }
+
+    for other in earlier.lines() {
+        let Some(columns) = Columns::of(logged_message(other).unwrap_or(other)) else { continue };
+        let (_function, value) = split_word(columns.rest);
+        let mut words = value.split([' ', '\t', '[', ']']);
+        if words.any(|word| word.len() > last_word.len() && word.starts_with(last_word)) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Returns the first word of a text, and the rest.
-fn word(text: &str) -> (&str, &str) {
+fn split_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     text.split_once(char::is_whitespace).unwrap_or((text, ""))
 }
 
-/// Returns whether a text that does not parse as an event may be a damaged one.
-fn resembles_event(text: &str) -> bool {
-    let (first, rest) = word(text);
-    let is_type = |word: &str| word.strip_prefix(':').and_then(Kind::parse).is_some();
-    first.parse::<u64>().is_ok()
-        || text.contains("\t:")
-        || is_type(first)
-        || rest.trim_start().starts_with(":invoke")
+/// Parses a type with its colon, such as `:ok`.
+fn parse_kind(word: &str) -> Option<Kind> {
+    Kind::parse(word.strip_prefix(':')?)
 }
 
-struct Columns<'a> {
-    process: &'a str,
-    kind: Kind,
-    rest: &'a str,
+fn is_number(word: &str) -> bool {
+    word.parse::<u64>().is_ok()
 }
 
-impl<'a> Columns<'a> {
-    fn of(text: &'a str) -> Option<Self> {
-        // Between tabs, the name of a process may have spaces.
-        let (process, rest) =
-            text.split_once('\t').filter(|(first, _)| !first.contains(" :")).unwrap_or(word(text));
-        let (kind, rest) = word(rest);
-        let process = process.trim();
-        let kind = Kind::parse(kind.strip_prefix(':')?)?;
-        // A line of an EDN map, such as `{:type :ok`, is not an event.
-        let in_map = process.ends_with(":type");
-        (!process.is_empty() && !in_map).then_some(Self { process, kind, rest })
-    }
+fn contains_any(line: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| line.contains(phrase))
+}
 
-    /// Returns the event, and whether an error follows it.
-    fn event(self, line: usize) -> Result<(LogEvent<'a>, bool), String> {
-        let mut reader = EdnReader::new(self.rest);
-        let mut next = || reader.next_element().map(|found| found.map(|(_, element)| element));
-        let (Ok(Some(Edn::Keyword(f))), value) = (next(), next()) else {
-            return Err("expected an operation such as :read after the type".to_owned());
-        };
-        let value = value.map_err(|error| error.message)?.ok_or("the value is missing")?;
-        let error = reader.rest().trim_end();
-        if matches!(self.kind, Kind::Invoke | Kind::Ok)
-            && !error.is_empty()
-            && !error.starts_with('\t')
-        {
-            return Err("more than one value follows the operation".to_owned());
-        }
-        if error.contains("\t:invoke\t") || error.contains("\t:ok\t") {
-            return Err("two events are on one line".to_owned());
-        }
-        let event = LogEvent {
-            line,
-            process: self.process.to_owned(),
-            kind: self.kind,
-            f,
-            key: None,
-            value,
-        };
-        Ok((event, !error.is_empty()))
-    }
+fn without_digits(text: &str) -> impl Iterator<Item = char> {
+    text.chars().filter(|char| !char.is_ascii_digit())
 }
