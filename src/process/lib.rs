@@ -1,11 +1,17 @@
 //! Finds the descendants of a process, and ties the life of a child to its parent.
 //!
 //! The command line needs both for the commands of `lock` and `run`, and the referee for the
-//! servers under test. This is a crate because the program can be built without the referee.
+//! servers under test: a signal to a child does not reach the processes that the child has started.
+//!
+//! Descendants are found by reading the parent of every process, from `/proc` on Linux and from
+//! `ps` elsewhere, and walking down that tree. The result is a snapshot, because processes can
+//! start and exit meanwhile. A child of this process that is left out of the walk is *spared*.
+//!
+//! This is a crate because the program can be built without the referee.
 
 #![allow(unsafe_code)]
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
@@ -29,115 +35,160 @@ pub fn tie_to_parent(command: &mut Command) {
 /// Returns the descendants of this process, parents first. The spared children and their
 /// descendants are left out.
 pub fn descendants_without(spared: &[RawPid]) -> Vec<RawPid> {
-    list(|child| child.is_some_and(|child| spared.contains(&child)))
+    list_descendants(|child| child.is_some_and(|child| spared.contains(&child)))
 }
 
 /// Returns the descendants of one child of this process, parents first.
 pub fn descendants_of(child: &Child) -> Vec<RawPid> {
     let root = child.id() as RawPid;
-    let mut found = list(|child| child != Some(root));
+    let mut found = list_descendants(|other| other != Some(root));
     found.retain(|pid| *pid != root);
     found
 }
 
-/// Returns the descendants of a process, given the parent of each process. Parents come first, so
-/// that a script is signalled before it sees its child exit and runs the next line. `unlisted`
-/// returns additional children of a process. Spared children and their descendants are omitted.
-fn collect_descendants(
-    root: RawPid,
-    parents: &BTreeMap<RawPid, RawPid>,
-    unlisted: impl Fn(RawPid) -> Vec<RawPid>,
-    is_spared: impl Fn(RawPid) -> bool,
-) -> Vec<RawPid> {
-    let mut children = HashMap::<RawPid, Vec<RawPid>>::new();
-    for (pid, parent) in parents {
-        children.entry(*parent).or_default().push(*pid);
-    }
-
-    let mut found = vec![root];
-    let mut seen = HashSet::from([root]);
-    let mut next = 0;
-    while let Some(&parent) = found.get(next) {
-        let mut own = children.remove(&parent).unwrap_or_default();
-        // Only listed processes are queried, so that a chain of forks cannot prolong the search.
-        if parents.contains_key(&parent) {
-            own.extend(unlisted(parent));
-        }
-        own.retain(|child| seen.insert(*child) && !(parent == root && is_spared(*child)));
-        found.extend(own);
-        next += 1;
-    }
-    found.split_off(1)
-}
-
-/// Returns the children of a process, including those that `/proc` does not list.
-///
-/// With `hidepid`, even a process of the same user is hidden if it has a file capability or is not
-/// dumpable. The hidden children of a hidden process are found once their parent has been killed,
-/// because this process then adopts them. Some kernels lack these files, and they can miss a child
-/// while its siblings exit, so they only add to the list.
-#[cfg(target_os = "linux")]
-fn children_of(pid: RawPid) -> Vec<RawPid> {
-    let mut children = Vec::new();
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-        let ids = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        children.extend(ids.split_whitespace().filter_map(|id| id.parse::<RawPid>().ok()));
-    }
-    children
-}
-
-/// Returns the descendants of this process, without some children and their descendants.
+/// Returns the descendants of this process, without the spared children and their descendants.
 /// `is_spared` gets the id of each child, or `None` if the child has disappeared in the meantime.
 #[cfg(target_os = "linux")]
-fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
-    use std::fs;
-    // These files contain the process name, which need not be valid UTF-8.
-    let read =
-        |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
-    let parent = |pid: RawPid| {
-        let stat = read(format!("/proc/{pid}/stat"))?;
-        Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?))
-    };
-    // A process has one id in each namespace, from that of /proc down to its own.
-    let ids = |process: &str| -> Option<Vec<RawPid>> {
-        let status = read(format!("/proc/{process}/status"))?;
-        let line = |name| status.lines().find_map(|line| line.strip_prefix(name));
-        line("NSpid:")
-            .or_else(|| line("Pid:"))?
-            .split_whitespace()
-            .map(|id| id.parse().ok())
-            .collect()
-    };
-    let Some(own) = ids("self") else { return Vec::new() };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let local = |pid: RawPid| match own.len() - 1 {
-        0 => Some(pid),
-        // /proc belongs to an outer PID namespace, so its ids must be translated.
-        depth => ids(&pid.to_string())?.get(depth).copied(),
-    };
-    let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
-    let is_spared = |pid| is_spared(local(pid));
-    collect_descendants(own[0], &parents.collect(), children_of, is_spared)
-        .into_iter()
-        .filter_map(local)
-        .collect()
+fn list_descendants(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
+    // In a container, /proc may belong to an outer PID namespace. The walk uses the ids of /proc,
+    // while the caller knows only the ids of its own namespace.
+    let Some(own_ids) = procfs::namespace_ids("self") else { return Vec::new() };
+    let depth = own_ids.len() - 1;
+    let to_local = |pid| procfs::id_at_depth(pid, depth);
+
+    let parents = procfs::parents();
+    let found =
+        walk_tree(own_ids[0], &parents, procfs::children_of, |pid| is_spared(to_local(pid)));
+    found.into_iter().filter_map(to_local).collect()
 }
 
+/// Returns the descendants of this process, without the spared children and their descendants.
 #[cfg(not(target_os = "linux"))]
-fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
-    let table = std::process::Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
-    let table =
-        String::from_utf8(table.map(|table| table.stdout).unwrap_or_default()).unwrap_or_default();
-    let parents = table.lines().filter_map(|line| {
-        let mut ids = line.split_whitespace().map(str::parse);
-        Some((ids.next()?.ok()?, ids.next()?.ok()?))
-    });
-    collect_descendants(
-        std::process::id() as RawPid,
-        &parents.collect(),
-        |_| Vec::new(),
-        |pid| is_spared(Some(pid)),
-    )
+fn list_descendants(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
+    let table = match Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output() {
+        Ok(output) => String::from_utf8(output.stdout).unwrap_or_default(),
+        Err(_) => String::new(),
+    };
+
+    let mut parents = BTreeMap::new();
+    for line in table.lines() {
+        let mut ids = line.split_whitespace().map(str::parse::<RawPid>);
+        if let (Some(Ok(pid)), Some(Ok(parent))) = (ids.next(), ids.next()) {
+            parents.insert(pid, parent);
+        }
+    }
+
+    let root = std::process::id() as RawPid;
+    walk_tree(root, &parents, |_| Vec::new(), |pid| is_spared(Some(pid)))
+}
+
+/// Returns the descendants of `root`, given the parent of each listed process. `unlisted_children`
+/// returns further children of a process.
+///
+/// The walk is breadth-first, so parents come before their children. A script is then signalled
+/// before it sees its child exit and runs its next line.
+fn walk_tree(
+    root: RawPid,
+    parents: &BTreeMap<RawPid, RawPid>,
+    unlisted_children: impl Fn(RawPid) -> Vec<RawPid>,
+    is_spared: impl Fn(RawPid) -> bool,
+) -> Vec<RawPid> {
+    let mut listed_children = HashMap::<RawPid, Vec<RawPid>>::new();
+    for (pid, parent) in parents {
+        listed_children.entry(*parent).or_default().push(*pid);
+    }
+
+    let mut descendants = Vec::new();
+    let mut seen = HashSet::from([root]);
+    let mut queue = VecDeque::from([root]);
+    while let Some(parent) = queue.pop_front() {
+        let mut children = listed_children.remove(&parent).unwrap_or_default();
+        // Only listed processes are queried, so that a chain of forks cannot prolong the search.
+        if parents.contains_key(&parent) {
+            children.extend(unlisted_children(parent));
+        }
+
+        for child in children {
+            // Both sources may report the same child.
+            let is_new = seen.insert(child);
+            if !is_new || (parent == root && is_spared(child)) {
+                continue;
+            }
+            descendants.push(child);
+            queue.push_back(child);
+        }
+    }
+    descendants
+}
+
+/// Reads Linux's `/proc`. A process can exit at any time, so unreadable files are skipped.
+#[cfg(target_os = "linux")]
+mod procfs {
+    use std::collections::BTreeMap;
+    use std::fs;
+
+    use rustix::process::RawPid;
+
+    /// Returns the parent of each process that `/proc` lists.
+    pub fn parents() -> BTreeMap<RawPid, RawPid> {
+        let mut parents = BTreeMap::new();
+        let Ok(entries) = fs::read_dir("/proc") else { return parents };
+        for entry in entries.flatten() {
+            if let Ok(pid) = entry.file_name().to_string_lossy().parse()
+                && let Some(parent) = parent_of(pid)
+            {
+                parents.insert(pid, parent);
+            }
+        }
+        parents
+    }
+
+    fn parent_of(pid: RawPid) -> Option<RawPid> {
+        // The format is `pid (name) state parent ...`, and the name may contain parentheses.
+        let stat = read_lossy(&format!("/proc/{pid}/stat"))?;
+        let (_, after_name) = stat.rsplit_once(')')?;
+        after_name.split_whitespace().nth(1)?.parse().ok()
+    }
+
+    /// Returns the children of a process, including those that `/proc` does not list.
+    ///
+    /// With `hidepid`, even a process of the same user is hidden if it has a file capability or is
+    /// not dumpable. The hidden children of a hidden process are found once their parent has been
+    /// killed, because this process then adopts them. Some kernels lack the `children` files, and
+    /// the files can miss a child while its siblings exit, so they only supplement [`parents`].
+    pub fn children_of(pid: RawPid) -> Vec<RawPid> {
+        let mut children = Vec::new();
+        let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return children };
+        for thread in threads.flatten() {
+            let ids = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+            children.extend(ids.split_whitespace().filter_map(|id| id.parse::<RawPid>().ok()));
+        }
+        children
+    }
+
+    /// Translates an id of `/proc` to the PID namespace that is `depth` levels further in.
+    pub fn id_at_depth(pid: RawPid, depth: usize) -> Option<RawPid> {
+        if depth == 0 {
+            return Some(pid);
+        }
+        namespace_ids(&pid.to_string())?.get(depth).copied()
+    }
+
+    /// Returns the id of a process in each PID namespace, from that of `/proc` down to its own.
+    pub fn namespace_ids(process: &str) -> Option<Vec<RawPid>> {
+        let status = read_lossy(&format!("/proc/{process}/status"))?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+
+        // Not every kernel reports namespaces.
+        let ids = field("NSpid:").or(field("Pid:"))?;
+        ids.split_whitespace().map(|id| id.parse().ok()).collect()
+    }
+
+    /// Reads a file that contains a process name, which need not be valid UTF-8.
+    fn read_lossy(path: &str) -> Option<String> {
+        let bytes = fs::read(path).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
 }
 
 #[cfg(test)]
