@@ -1,4 +1,7 @@
 //! The clock by which a client measures the validity of its leases.
+//!
+//! On Linux, [`std::time::Instant`] stops while the machine is suspended, but the servers keep
+//! counting. A holder that used it would wake up and rely on a lease that has long expired.
 
 use std::time::Duration;
 
@@ -28,7 +31,7 @@ impl BootInstant {
         Self(time)
     }
 
-    /// Returns the time that has passed since an earlier instant.
+    /// Returns the time that has passed since `earlier`, or zero if that instant is later.
     pub fn since(self, earlier: BootInstant) -> Duration {
         self.0.saturating_sub(earlier.0)
     }

@@ -1,4 +1,8 @@
 //! Events that report a client's background actions, for logging.
+//!
+//! A client fails over, replaces leases and restores entries without involving the program. The
+//! events make that visible. In `ap`, a server is *unsure* while it may be missing live entries,
+//! because it has just started, or is or was partitioned.
 
 use std::fmt;
 use std::sync::Arc;
@@ -36,7 +40,7 @@ pub enum ClientEvent {
     Restored(Box<Entry>),
 }
 
-/// Why a lease can no longer be relied on. Another client may acquire its entries.
+/// The reason why a lease can no longer be relied on. Another client may acquire its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseLoss {
@@ -52,7 +56,7 @@ pub enum LeaseLoss {
     Unknown,
 }
 
-/// Why a client has left a server.
+/// The reason why a client has left a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MoveReason {
@@ -74,6 +78,8 @@ impl EventHandler {
         Self(Some(Arc::new(handle)))
     }
 
+    /// Logs an event, and calls the program's function on the current task. The caller must not
+    /// hold a lock, because that function may use the client.
     pub fn report(&self, event: ClientEvent) {
         tracing::debug!(?event, "client event");
         if let Some(handle) = &self.0 {

@@ -1,5 +1,21 @@
 //! Tracks the entries that a client believes its lease holds, and decides what to do when a server
 //! disagrees (protocol H1, H2, H11). This module does no I/O.
+//!
+//! An entry is *bound* from when the owner registers or joins through the lease until the entry is
+//! released or lost. Meanwhile, its [`EntryStatus`] changes as follows:
+//!
+//! | from | to | cause |
+//! |---|---|---|
+//! | `Held` | `Missing` | the lease is replaced, or a server lacks an entry that may be restored |
+//! | `Held` | `Lost` | a server lacks an entry that must not be restored |
+//! | `Missing` | `Twin` | a *twin*, another process, has since joined as the same member |
+//! | `Missing`, `Twin` | `Held` | the repair has bound the entry again |
+//! | `Missing` | `Lost` | the name has another owner by now |
+//! | any | `Lost` | the owner releases the entry |
+//!
+//! A *digest* is a hash of a set of fencing tokens or revisions, which lets a keep-alive compare
+//! all entries cheaply. A *former lease* is a lease of this client that was lost. A *stray* is a
+//! grant that nobody uses but that may still exist, so that it has to be deleted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,7 +30,7 @@ use crate::event::ClientEvent;
 /// The number of former leases that a client recognises as its own.
 const FORMER_LEASES_MAX: usize = 64;
 
-/// Why a name was lost although its owner is alive.
+/// The reason why a name was lost although its owner is alive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -40,7 +56,7 @@ pub enum NameLoss {
 /// A client's reaction when the registry no longer has its lease, or has never seen one of its
 /// names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recovery {
+pub(super) enum Recovery {
     /// Nothing: the loss is final, and the owner has to stop.
     Never,
     /// The client creates a new lease if necessary, and binds its entries again.
@@ -49,6 +65,7 @@ pub(crate) enum Recovery {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum EntryStatus {
+    /// The current lease holds the entry, as far as the client knows.
     Held,
     /// The entry has to be bound again.
     Missing,
@@ -58,11 +75,29 @@ pub(crate) enum EntryStatus {
     Lost(Box<NameLoss>),
 }
 
+/// The state of a bound entry, which its owner can watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntryState {
     pub status: EntryStatus,
     /// The fencing token of the latest grant.
     pub token: Token,
+}
+
+/// The digests that a server and this client have computed for the same lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DigestPair {
+    pub server: TokenDigest,
+    pub client: TokenDigest,
+}
+
+/// A keep-alive's reason for not confirming a fencing token.
+enum Absence<'a> {
+    /// `ap`: the name was granted twice, and the other grant has won.
+    Conflict(&'a ConflictRecord),
+    /// The grant was deleted.
+    Ended,
+    /// `ap`: the server neither has the grant, nor knows that it was deleted.
+    Unconfirmed,
 }
 
 /// The entries bound to one lease and its replacements.
@@ -76,28 +111,32 @@ pub(crate) struct EntryState {
 /// - A name that is known to be deleted is lost permanently. Registering it again could take it
 ///   from its next owner, or undo an operator's work.
 #[derive(Debug)]
-pub(crate) struct Bindings {
+pub(super) struct Bindings {
     recovery: Recovery,
     /// True if a removed member joins again. Otherwise it is lost, like a name.
     pub members_rejoin: bool,
+
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,
     digest: TokenDigest,
+    missing: BTreeSet<Holder>,
+
     meta_digest: TokenDigest,
     /// The server's `meta_digest` in the last keep-alive, until it has been compared.
     reported_meta: Option<TokenDigest>,
-    /// The last pair of the server's and this client's `meta_digest` for which no metadata was
-    /// outdated. They differ if another client has bound entries to the lease.
-    checked_meta: Option<(TokenDigest, TokenDigest)>,
-    missing: BTreeSet<Holder>,
+    /// The last values of `meta_digest` for which no metadata was outdated. They differ if another
+    /// client has bound entries to the lease.
+    checked_meta: Option<DigestPair>,
+
     /// The leases that were lost, oldest first. A server may still show their entries.
     former_leases: VecDeque<LeaseId>,
     /// Grants that the lease may still hold although nobody uses them. They have to be deleted.
     strays: BTreeMap<Holder, BTreeSet<Token>>,
+
     /// The losses that the owner has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
     /// The conflict records of the last response, which the next keep-alive acknowledges.
-    seen: Vec<RecordId>,
+    seen_conflicts: Vec<RecordId>,
     /// The events that were not reported yet.
     events: Vec<ClientEvent>,
 }
@@ -126,7 +165,7 @@ impl Bindings {
             former_leases: VecDeque::new(),
             strays: BTreeMap::new(),
             losses: BTreeMap::new(),
-            seen: Vec::new(),
+            seen_conflicts: Vec::new(),
             events: Vec::new(),
         }
     }
@@ -139,37 +178,38 @@ impl Bindings {
         self.tokens.keys().copied().collect()
     }
 
-    pub fn seen(&self) -> Vec<RecordId> {
-        self.seen.clone()
+    pub fn seen_conflicts(&self) -> Vec<RecordId> {
+        self.seen_conflicts.clone()
     }
 
     pub fn is_former(&self, lease: &LeaseId) -> bool {
         self.former_leases.contains(lease)
     }
 
-    /// Returns the current lease and the former ones, each once.
-    pub fn with_former(&self, present: &LeaseId) -> Vec<LeaseId> {
-        self.former_leases
-            .iter()
-            .filter(|former| *former != present)
-            .chain([present])
-            .cloned()
-            .collect()
+    /// Returns the former leases and then `current`, which may itself be lost but is listed once.
+    pub fn with_former(&self, current: &LeaseId) -> Vec<LeaseId> {
+        let mut leases = Vec::from(self.former_leases.clone());
+        leases.retain(|former| former != current);
+        leases.push(current.clone());
+        leases
     }
 
     /// Returns whether a listed membership belongs to a twin: a process that joined as the same
-    /// member after this client.
-    ///
-    /// Rejoining would take the membership from the twin, which would then take it back. An older
-    /// fencing token belongs to a predecessor, which is dead or will yield to this client. In `cp`,
-    /// a twin inherits this client's fencing token. A membership without a lease has no process
-    /// that could yield, and would never expire.
-    pub fn is_later_twin(&self, listed: &Entry, present: &LeaseId) -> bool {
-        let is_foreign =
-            listed.lease.as_ref().is_some_and(|lease| lease != present && !self.is_former(lease));
-        let last_token =
-            self.entries.get(&listed.holder).map(|binding| binding.state.borrow().token);
-        is_foreign && last_token.is_none_or(|last| listed.token >= last)
+    /// member after this client. Rejoining would take the membership from that twin, which would
+    /// then take it back.
+    pub fn is_later_twin(&self, listed: &Entry, current: &LeaseId) -> bool {
+        // A membership without a lease has no process that could yield, and would never expire.
+        let Some(lease) = &listed.lease else { return false };
+        if lease == current || self.is_former(lease) {
+            return false;
+        }
+
+        // An older fencing token belongs to a predecessor, which is dead or will yield to this
+        // client. An equal one does not, because in `cp` a twin inherits this client's token.
+        match self.entries.get(&listed.holder) {
+            Some(binding) => listed.token >= binding.state.borrow().token,
+            None => true,
+        }
     }
 
     /// Adds an entry that a command has bound to a lease. Returns a receiver for the entry's state.
@@ -179,6 +219,7 @@ impl Bindings {
         action: Action,
         lease: &LeaseId,
     ) -> watch::Receiver<EntryState> {
+        // A new binding starts as missing, so that `set` below adds it to the digests.
         let unbound = EntryState { status: EntryStatus::Missing, token: entry.token };
         let binding = self.entries.entry(entry.holder.clone()).or_insert_with(|| Binding {
             action: action.clone(),
@@ -186,6 +227,7 @@ impl Bindings {
             state: watch::Sender::new(unbound),
         });
         let receiver = binding.state.subscribe();
+
         self.set_action(&entry.holder, action);
         self.losses.remove(&entry.holder);
         // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants.
@@ -205,13 +247,14 @@ impl Bindings {
     /// Records the grant that the client received when it registered or joined again.
     pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
         let status = self.status_under(lease);
-        match self.set(&entry.holder, status.clone(), Some(&entry)) {
+        let is_held = status == EntryStatus::Held;
+        let Some(before) = self.set(&entry.holder, status, Some(&entry)) else {
             // The owner released the entry while the request was in flight.
-            None => self.add_stray(entry.holder, entry.token),
-            Some(before) if status == EntryStatus::Held && before.status != status => {
-                self.events.push(ClientEvent::Restored(Box::new(entry)))
-            }
-            Some(_) => {}
+            self.add_stray(entry.holder, entry.token);
+            return;
+        };
+        if is_held && before.status != EntryStatus::Held {
+            self.events.push(ClientEvent::Restored(Box::new(entry)));
         }
     }
 
@@ -222,37 +265,74 @@ impl Bindings {
 
     /// Forgets an entry. Returns its last state, if it was bound.
     pub fn release(&mut self, holder: &Holder) -> Option<EntryState> {
-        self.set(holder, EntryStatus::Lost(Box::new(NameLoss::Ended { was: holder.clone() })), None)
+        let loss = NameLoss::Ended { was: holder.clone() };
+        self.set(holder, EntryStatus::Lost(Box::new(loss)), None)
     }
 
     /// Applies the response to a keep-alive.
     pub fn apply_keep_alive(&mut self, reply: &KeepAliveReply) {
-        self.seen = reply.lost.iter().map(|record| record.id.clone()).collect();
+        self.seen_conflicts = reply.lost.iter().map(|record| record.id.clone()).collect();
         self.reported_meta = reply.meta_digest;
+
+        // Conflicts come first, because the first reason that is given for a token counts.
         for record in &reply.lost {
-            self.drop_token(record.loser.token, |_| Some(NameLoss::Conflict(record.clone())));
+            self.on_absent(record.loser.token, Absence::Conflict(record));
         }
         for token in &reply.ended {
-            self.drop_token(*token, |was| Some(NameLoss::Ended { was }));
+            self.on_absent(*token, Absence::Ended);
         }
-        let is_final = self.recovery == Recovery::Never;
         for token in &reply.unconfirmed {
-            if is_final && let Some(name @ Holder::Owner(..)) = self.tokens.get(token) {
-                // The grant has not been deleted, and may become visible later.
-                self.add_stray(name.clone(), *token);
-            }
-            self.drop_token(*token, |was| is_final.then_some(NameLoss::Unconfirmed { was }));
+            self.on_absent(*token, Absence::Unconfirmed);
         }
+    }
+
+    /// Decides whether an entry that the server lacks is lost or has to be bound again.
+    fn on_absent(&mut self, token: Token, absence: Absence<'_>) {
+        // The entry may have been released or bound again since the keep-alive was sent.
+        let Some(holder) = self.tokens.get(&token).cloned() else { return };
+        let was = holder.clone();
+
+        match (&holder, absence) {
+            (Holder::Member(..), _) if self.members_rejoin => self.mark_missing(holder),
+            (Holder::Member(..), _) => self.lose(&holder, NameLoss::Removed { was }),
+
+            (Holder::Owner(..), Absence::Conflict(record)) => {
+                self.lose(&holder, NameLoss::Conflict(record.clone()));
+            }
+            (Holder::Owner(..), Absence::Ended) => self.lose(&holder, NameLoss::Ended { was }),
+            (Holder::Owner(..), Absence::Unconfirmed) => match self.recovery {
+                Recovery::BindAgain => self.mark_missing(holder),
+                Recovery::Never => {
+                    // The grant has not been deleted, and may become visible later.
+                    self.add_stray(holder.clone(), token);
+                    self.lose(&holder, NameLoss::Unconfirmed { was });
+                }
+            },
+        }
+    }
+
+    fn mark_missing(&mut self, holder: Holder) {
+        self.set(&holder, EntryStatus::Missing, None);
+        self.events.push(ClientEvent::Missing(holder));
+    }
+
+    /// Unbinds an entry, and queues the loss for the owner.
+    fn lose(&mut self, name: &Holder, loss: NameLoss) {
+        self.set(name, EntryStatus::Lost(Box::new(loss.clone())), None);
+        self.losses.insert(name.clone(), loss);
     }
 
     /// Records the loss of the lease. Every entry has to be bound to the next lease.
     pub fn lose_lease(&mut self, lease: LeaseId) {
+        debug_assert_eq!(self.recovery, Recovery::BindAgain, "this lease has no successor");
         if self.former_leases.len() == FORMER_LEASES_MAX {
             self.former_leases.pop_front();
         }
         self.former_leases.push_back(lease);
-        self.seen.clear();
-        for holder in self.tokens.values().cloned().collect::<Vec<_>>() {
+        self.seen_conflicts.clear();
+
+        let held = Vec::from_iter(self.tokens.values().cloned());
+        for holder in held {
             self.set(&holder, EntryStatus::Missing, None);
         }
     }
@@ -263,28 +343,32 @@ impl Bindings {
     /// and then both owners would stop. Returns `None` if the owner is the same, because deleting
     /// by that token would delete both grants.
     pub fn abandoned_grant(&self, name: &Holder, current: &Entry) -> Option<Token> {
-        (self.missing.contains(name) && current.holder != *name)
-            .then(|| self.entries[name].state.borrow().token)
+        if !self.missing.contains(name) || current.holder == *name {
+            return None;
+        }
+        Some(self.entries[name].state.borrow().token)
     }
 
     /// Records that a missing name could not be registered again, because it has another owner.
     /// `stray` is the abandoned grant, if it could not be deleted yet.
     pub fn lose_to(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
-        if self.missing.contains(name) {
-            if let Some(token) = stray {
-                self.add_stray(name.clone(), token);
-            }
-            self.lose(name, NameLoss::Taken { was: name.clone(), current });
+        if !self.missing.contains(name) {
+            return;
         }
+        if let Some(token) = stray {
+            self.add_stray(name.clone(), token);
+        }
+        self.lose(name, NameLoss::Taken { was: name.clone(), current });
     }
 
-    /// Notes that another lease has a missing membership.
+    /// Records that a twin has a missing membership. The repair checks again after each keep-alive,
+    /// so only the first time is reported.
     pub fn leave_to_twin(&mut self, member: &Holder) {
-        if self.missing.contains(member)
-            && self
-                .set(member, EntryStatus::Twin, None)
-                .is_some_and(|before| before.status != EntryStatus::Twin)
-        {
+        if !self.missing.contains(member) {
+            return;
+        }
+        let before = self.set(member, EntryStatus::Twin, None);
+        if before.is_some_and(|before| before.status != EntryStatus::Twin) {
             self.events.push(ClientEvent::Twin(member.clone()));
         }
     }
@@ -296,15 +380,15 @@ impl Bindings {
 
     /// Returns the command that binds an entry again, if the entry is still missing.
     pub fn action_if_missing(&self, holder: &Holder) -> Option<Action> {
-        self.missing.contains(holder).then(|| self.entries[holder].action.clone())
+        if self.missing.contains(holder) { Some(self.entries[holder].action.clone()) } else { None }
     }
 
-    /// Returns whether the last keep-alive is a reason to compare the metadata. It is so only once.
+    /// Returns whether the last keep-alive suggests outdated metadata. Each one counts only once.
     pub fn take_meta_mismatch(&mut self) -> bool {
         let Some(reported) = self.reported_meta.take() else { return false };
-        reported != self.meta_digest
-            && self.checked_meta != Some((reported, self.meta_digest))
-            && !self.tokens.is_empty()
+        let digests = DigestPair { server: reported, client: self.meta_digest };
+        let is_checked = self.checked_meta == Some(digests);
+        digests.server != digests.client && !is_checked && !self.tokens.is_empty()
     }
 
     /// Compares all entries that a server lists for the lease with what the owner last wrote.
@@ -313,6 +397,7 @@ impl Bindings {
         let mut outdated = Vec::new();
         for entry in listed {
             match self.action_if_held(entry.token) {
+                // The metadata is right, so adopt the server's revision to make the digests agree.
                 Some(Action::Register { meta, .. } | Action::Join { meta, .. })
                     if meta == entry.meta =>
                 {
@@ -324,8 +409,12 @@ impl Bindings {
                 None => {}
             }
         }
-        let of_server = listed.iter().map(|entry| &entry.revision).collect();
-        self.checked_meta = outdated.is_empty().then_some((of_server, self.meta_digest));
+
+        let digests = DigestPair {
+            server: listed.iter().map(|entry| &entry.revision).collect(),
+            client: self.meta_digest,
+        };
+        self.checked_meta = if outdated.is_empty() { Some(digests) } else { None };
         outdated
     }
 
@@ -349,10 +438,9 @@ impl Bindings {
     }
 
     pub fn forget_stray(&mut self, holder: &Holder, token: Token) {
-        if let Some(tokens) = self.strays.get_mut(holder)
-            && tokens.remove(&token)
-            && tokens.is_empty()
-        {
+        let Some(tokens) = self.strays.get_mut(holder) else { return };
+        tokens.remove(&token);
+        if tokens.is_empty() {
             self.strays.remove(holder);
         }
     }
@@ -365,61 +453,50 @@ impl Bindings {
         std::mem::take(&mut self.events)
     }
 
-    /// Marks the entry with this fencing token as no longer held. A name is lost if `loss` gives a
-    /// reason, and is otherwise missing. A token that has since been released or replaced is
-    /// ignored.
-    fn drop_token(&mut self, token: Token, loss: impl FnOnce(Holder) -> Option<NameLoss>) {
-        let Some(holder) = self.tokens.get(&token).cloned() else { return };
-        let loss = match holder {
-            Holder::Owner(..) => loss(holder.clone()),
-            Holder::Member(..) if self.members_rejoin => None,
-            Holder::Member(..) => Some(NameLoss::Removed { was: holder.clone() }),
-        };
-        match loss {
-            Some(loss) => self.lose(&holder, loss),
-            None => {
-                self.set(&holder, EntryStatus::Missing, None);
-                self.events.push(ClientEvent::Missing(holder));
-            }
-        }
-    }
-
-    fn lose(&mut self, name: &Holder, loss: NameLoss) {
-        self.set(name, EntryStatus::Lost(Box::new(loss.clone())), None);
-        self.losses.insert(name.clone(), loss);
-    }
-
     /// Sets the status of a bound entry, and its fencing token and revision if a server has shown
-    /// the entry. Returns the previous state.
+    /// the entry. Returns the previous state, or `None` if the entry is not bound.
     fn set(
         &mut self,
         holder: &Holder,
         status: EntryStatus,
         shown: Option<&Entry>,
     ) -> Option<EntryState> {
-        let Binding { state: sender, revision, .. } = self.entries.get_mut(holder)?;
-        let before = sender.borrow().clone();
-        let state = EntryState { status, token: shown.map_or(before.token, |entry| entry.token) };
-        if before != state {
-            sender.send_replace(state.clone());
-        }
+        let binding = self.entries.get_mut(holder)?;
+        let before = binding.state.borrow().clone();
+        debug_assert!(!matches!(before.status, EntryStatus::Lost(_)), "{holder:?} stayed bound");
+
+        // Take the entry out of the indexes. Toggling a digest removes a value that it contains.
+        let was_missing = self.missing.remove(holder);
         if before.status == EntryStatus::Held {
+            debug_assert!(!was_missing, "{holder:?} was both held and missing");
             self.tokens.remove(&before.token);
             self.digest.toggle(before.token);
-            self.meta_digest.toggle(&*revision);
+            self.meta_digest.toggle(&binding.revision);
         }
+
+        // Change the entry, and wake its owner if that makes a difference.
+        let mut state = EntryState { status, token: before.token };
         if let Some(entry) = shown {
-            *revision = entry.revision.clone();
+            state.token = entry.token;
+            binding.revision = entry.revision.clone();
         }
-        self.missing.remove(holder);
+        if state != before {
+            binding.state.send_replace(state.clone());
+        }
+
+        // Put the entry into the indexes of its new status.
         match state.status {
             EntryStatus::Held => {
                 self.tokens.insert(state.token, holder.clone());
                 self.digest.toggle(state.token);
-                self.meta_digest.toggle(&*revision);
+                self.meta_digest.toggle(&binding.revision);
             }
-            EntryStatus::Missing | EntryStatus::Twin => _ = self.missing.insert(holder.clone()),
-            EntryStatus::Lost(_) => _ = self.entries.remove(holder),
+            EntryStatus::Missing | EntryStatus::Twin => {
+                self.missing.insert(holder.clone());
+            }
+            EntryStatus::Lost(_) => {
+                self.entries.remove(holder);
+            }
         }
         Some(before)
     }

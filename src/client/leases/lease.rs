@@ -1,4 +1,11 @@
 //! The public interface of a lease that is kept alive in the background.
+//!
+//! A [`Lease`] is a handle. It shares a [`LeaseRenewer`] with a background task, which sends the
+//! keep-alives and restores entries. This file has the owner's side: creating the lease, checking
+//! its deadline, *binding* entries to it (registering or joining under it), and releasing them.
+//!
+//! A lease that was lost and replaced is a *former lease*. A *stray* is a grant that nobody uses
+//! but that may still exist, and that the background task deletes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
 use super::ending;
+use super::entry_locks::EntryGuard;
 use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
@@ -47,7 +55,7 @@ impl Client {
         id: &LeaseId,
         ttl: Duration,
     ) -> Result<Lease, Error> {
-        LeaseRenewer::resume(self, id, ttl).await.map(Lease::run)
+        LeaseRenewer::resume(self, id, ttl).await.map(Lease::spawn)
     }
 
     /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
@@ -86,6 +94,7 @@ pub struct Lease {
     task: JoinHandle<()>,
     /// True if dropping the lease revokes it in the background, instead of letting it expire.
     pub(crate) revokes_on_drop: bool,
+    /// True if [`Lease::close`] has left nothing for `Drop` to revoke.
     is_revoked: bool,
 }
 
@@ -97,15 +106,12 @@ pub(crate) struct BoundEntry {
 }
 
 impl Lease {
-    pub(crate) async fn start(
-        client: &Client,
-        ttl: Duration,
-        recovery: Recovery,
-    ) -> Result<Self, Error> {
-        LeaseRenewer::create(client, ttl, recovery).await.map(Self::run)
+    async fn start(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
+        LeaseRenewer::create(client, ttl, recovery).await.map(Self::spawn)
     }
 
-    fn run(renewer: LeaseRenewer) -> Self {
+    /// Starts the background task, which runs until the handle is closed or dropped.
+    fn spawn(renewer: LeaseRenewer) -> Self {
         let renewer = Arc::new(renewer);
         Self {
             task: tokio::spawn(renewer.clone().run()),
@@ -128,7 +134,11 @@ impl Lease {
 
     /// Returns whether the lease is not [lost](Lease::lost). Once lost, a lease stays lost.
     pub fn is_held(&self) -> bool {
-        self.renewer.recovery == Recovery::BindAgain || self.renewer.check_loss().is_none()
+        match self.renewer.recovery {
+            Recovery::BindAgain => true,
+            // Check the deadline here, because the background task may not have run since a pause.
+            Recovery::Never => self.renewer.check_loss().is_none(),
+        }
     }
 
     /// Returns how long the lease can be relied on without another keep-alive. That is zero while
@@ -140,14 +150,15 @@ impl Lease {
     /// Waits until the lease is permanently lost. The owner must then stop all work that depends on
     /// it.
     pub async fn lost(&self) -> LeaseLoss {
-        let mut loss = self.renewer.loss.subscribe();
-        let loss = loss.wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
-        loss.expect("this lease keeps the sender")
+        let mut receiver = self.renewer.loss.subscribe();
+        let loss = receiver.wait_for(Option::is_some).await.expect("this lease keeps the sender");
+        loss.expect("the wait ends only with a loss")
     }
 
     /// Waits for the next name that is lost although the lease is not.
     pub async fn next_loss(&self) -> NameLoss {
         loop {
+            // Subscribe before checking, so that a loss in between is not missed.
             let changed = self.renewer.bindings_changed.notified();
             if let Some(loss) = self.renewer.bindings().take_loss() {
                 return loss;
@@ -190,37 +201,55 @@ impl Lease {
     pub async fn release(&self, granted: &GrantedEntry) -> Result<DeleteOutcome, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
+
+        // Forget the entry first, so that the background task does not restore it.
         let Some(state) = renewer.bindings().release(holder) else {
-            return renewer.end(holder, *token).await;
+            return renewer.delete_grant(holder, *token).await;
         };
+
+        // There is no need to wait for a repair in flight, whose grant will become a stray.
         let _guard = renewer.locks.try_lock(holder);
-        let end_here = async {
-            // In `cp`, another process that joins as the same member inherits the fencing token, so
-            // the repair has to look the member up before it deletes anything.
-            if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
-                if renewer.client.mode() == Mode::Cp {
-                    renewer.bindings().add_stray(holder.clone(), state.token);
-                    renewer.repair_now.notify_one();
-                }
-                return Ok(DeleteOutcome::Before);
-            }
-            renewer.bindings().add_stray(holder.clone(), state.token);
-            let result = renewer.end(holder, state.token).await;
-            if result.as_ref().is_err_and(Error::is_transient) {
-                renewer.repair_now.notify_one();
-            } else {
-                renewer.bindings().forget_stray(holder, state.token);
-            }
-            result.map_err(ending::retried_later)
-        };
         if renewer.client.mode() == Mode::Cp {
-            return end_here.await;
+            return self.delete_released(holder, &state).await;
         }
+
+        // In `ap`, each side of a partition may have a grant, under any of this client's leases.
         let leases = renewer.bindings().with_former(&self.id());
-        match tokio::join!(end_here, ending::end_entry(&renewer.client, holder, &leases)) {
-            (_, true) => Ok(DeleteOutcome::Now),
-            (result, false) => result,
+        let (result, is_deleted_anywhere) = tokio::join!(
+            self.delete_released(holder, &state),
+            ending::delete_everywhere(&renewer.client, holder, &leases)
+        );
+        if is_deleted_anywhere { Ok(DeleteOutcome::Now) } else { result }
+    }
+
+    /// Deletes the latest grant of a released entry, or leaves that to the background task.
+    async fn delete_released(
+        &self,
+        holder: &Holder,
+        state: &EntryState,
+    ) -> Result<DeleteOutcome, Error> {
+        let renewer = &self.renewer;
+
+        // A membership that is not held may belong to another process with the same member id. In
+        // `cp`, that process inherits the fencing token, so the repair has to look the member up
+        // before it deletes anything.
+        if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
+            if renewer.client.mode() == Mode::Cp {
+                renewer.bindings().add_stray(holder.clone(), state.token);
+                renewer.repair_now.notify_one();
+            }
+            return Ok(DeleteOutcome::Before);
         }
+
+        // Record the stray first, so that the grant is deleted even if this call is cancelled.
+        renewer.bindings().add_stray(holder.clone(), state.token);
+        let result = renewer.delete_grant(holder, state.token).await;
+        if result.as_ref().is_err_and(Error::is_transient) {
+            renewer.repair_now.notify_one();
+        } else {
+            renewer.bindings().forget_stray(holder, state.token);
+        }
+        result.map_err(ending::retried_later)
     }
 
     /// Lists all entries of the lease, and restores the metadata that was last written through this
@@ -244,18 +273,21 @@ impl Lease {
     /// If this fails or is cancelled, the client keeps trying in the background. Of thousands of
     /// concurrent calls, those that have waited for half of the timeout fail in this way.
     pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
+        // If this call fails or is cancelled, `Drop` continues in the background (protocol H12).
         self.revokes_on_drop = true;
         self.task.abort();
+
         let client = &self.renewer.client;
         let id = self.id();
-        let is_replaced = self.renewer.recovery == Recovery::BindAgain;
+        let is_replaceable = self.renewer.recovery == Recovery::BindAgain;
         let is_lost = self.renewer.check_loss().is_some();
         let mut leases = self.renewer.bindings().with_former(&id);
         let has_former = leases.len() > 1;
+
         let result = match client.mode() {
             // No server has been able to create the replacement lease, so a revocation would only
             // time out.
-            Mode::Cp if is_replaced && is_lost => Ok(DeleteOutcome::Before),
+            Mode::Cp if is_replaceable && is_lost => Ok(DeleteOutcome::Before),
             Mode::Cp => ending::revoke_in_turn(client, &id).await,
             Mode::Ap if is_lost => {
                 ending::revoke_lost(client, &leases).await;
@@ -263,14 +295,19 @@ impl Lease {
             }
             Mode::Ap => {
                 leases.retain(|lease| *lease != id);
-                tokio::join!(ending::revoke(client, &id), ending::revoke_lost(client, &leases)).0
+                let (result, ()) = tokio::join!(
+                    ending::revoke_everywhere(client, &id),
+                    ending::revoke_lost(client, &leases)
+                );
+                result
             }
         };
-        // Dropping the lease takes care of whatever may be left.
+
+        // `self` is dropped on return, which revokes whatever may be left.
         self.is_revoked = result.is_ok() && !is_lost && !has_former;
         match result {
             // The lease is already gone, as the next keep-alive would have discovered.
-            Err(error) if is_replaced && lacks_lease(&error) => Ok(DeleteOutcome::Before),
+            Err(error) if is_replaceable && lacks_lease(&error) => Ok(DeleteOutcome::Before),
             result => result.map_err(ending::retried_later),
         }
     }
@@ -284,6 +321,7 @@ impl Lease {
     /// Binds the first entry. If that fails or is cancelled, the lease is revoked, because the
     /// entry may still have been granted.
     pub(crate) async fn bind_first(mut self, action: Action) -> Result<(Self, BoundEntry), Error> {
+        // A cancellation drops `self`, which then revokes the lease.
         self.revokes_on_drop = true;
         match self.bind(action).await {
             Ok(bound) => {
@@ -307,28 +345,21 @@ impl Lease {
             Action::Join { group, member, .. } => Holder::Member(group, member),
             _ => unreachable!("only registrations and joins are bound"),
         };
-        let _guard = match timeout_at(deadline, renewer.delete_strays(&holder)).await {
-            Ok(Err(Error::Unknown(causes) | Error::NoResponse(causes))) => {
-                return Err(Error::NotApplied(causes));
-            }
-            Ok(result) => result?,
-            Err(_) => {
-                let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
-                return Err(Error::NotApplied(causes));
-            }
-        };
+        let _guard = self.lock_entry(&holder, deadline).await?;
 
         let mut ids = renewer.id.subscribe();
         loop {
             let lease = ids.borrow_and_update().clone();
-            let client =
-                renewer.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-            match renewer.send(&client, &action, &lease, Purpose::Bind).await {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            let client = renewer.client.with_timeout(time_left);
+            match renewer.write_entry(&client, &action, &lease, Purpose::Bind).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease);
                     return Ok(BoundEntry { granted, state });
                 }
                 Err(error) if lacks_lease(&error) && renewer.recovery == Recovery::BindAgain => {
+                    // The keep-alive makes the background task notice the loss, and replace the
+                    // lease.
                     renewer.renew_now.notify_one();
                     if timeout_at(deadline, ids.changed()).await.is_err() {
                         return Err(error);
@@ -343,25 +374,45 @@ impl Lease {
             }
         }
     }
+
+    /// Waits until no earlier request can interfere with a write of this entry. The caller's
+    /// command has not been sent yet, so no error may suggest that it was applied.
+    async fn lock_entry<'a>(
+        &'a self,
+        holder: &'a Holder,
+        deadline: Instant,
+    ) -> Result<EntryGuard<'a>, Error> {
+        let locking = self.renewer.lock_and_delete_strays(holder);
+        let Ok(result) = timeout_at(deadline, locking).await else {
+            let causes = Causes::of("an earlier request for this entry", Cause::TimedOut);
+            return Err(Error::NotApplied(causes));
+        };
+        match result {
+            Err(Error::Unknown(causes) | Error::NoResponse(causes)) => {
+                Err(Error::NotApplied(causes))
+            }
+            result => result,
+        }
+    }
 }
 
+/// Stops the keep-alives. A lease that was given up or lost is also revoked in the background.
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.abort();
+
         // A lost lease may have survived an outage, and would keep its names for another TTL.
         let is_given_up = self.revokes_on_drop || !self.is_held();
-        if is_given_up
-            && !self.is_revoked
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let leases = self.renewer.bindings().with_former(&self.id());
-            for lease in leases.into_iter().rev() {
-                runtime.spawn(ending::revoke_eventually(
-                    self.renewer.client.clone(),
-                    lease,
-                    self.ttl(),
-                ));
-            }
+        if !is_given_up || self.is_revoked {
+            return;
+        }
+
+        // Without a runtime, the lease can only expire.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let leases = self.renewer.bindings().with_former(&self.id());
+        for lease in leases.into_iter().rev() {
+            let client = self.renewer.client.clone();
+            runtime.spawn(ending::revoke_eventually(client, lease, self.ttl()));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps a lease and its entries alive, and knows when they are lost. In reading order:
+//! Keeps a lease and its entries alive, and detects when they are lost. Comments such as "protocol
+//! H1" refer to the rules in `docs/internals/protocol/`. In reading order:
 //!
 //! - [`lease`]: the handle that a program holds
 //! - [`validity`]: the deadline until which the program may rely on the lease
@@ -10,9 +11,9 @@
 
 pub(crate) mod bindings;
 pub(crate) mod ending;
-pub(crate) mod entry_locks;
+mod entry_locks;
 pub(crate) mod lease;
-pub(crate) mod renewer;
-pub(crate) mod repair;
+mod renewer;
+mod repair;
 pub(crate) mod requests;
-pub(crate) mod validity;
+mod validity;

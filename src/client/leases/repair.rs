@@ -1,6 +1,15 @@
-//! Makes the entries of a lease what its owner wants them to be.
+//! Makes the entries of a lease what its owner wants them to be (protocol H2, H11, H12).
+//!
+//! Keep-alives only detect differences, and record them in the lease's `Bindings`. The repair runs
+//! after each keep-alive, and removes three kinds of difference:
+//!
+//! - A *missing* entry, for example of a lease that was replaced, is bound again.
+//! - A *stray*, which is a grant that nobody uses but that may still exist, is deleted.
+//! - Outdated metadata, whose last update was lost with an `ap` server, is written again.
+//!
+//! Each repair locks its entry, so that it cannot overtake a newer write of the owner. A repair
+//! also yields to a *later twin*: another process that has since joined as the same member.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
@@ -11,21 +20,12 @@ use super::entry_locks::EntryGuard;
 use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 use crate::error::{Cause, Error};
 
-/// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
+/// Maximum time by which deleting an abandoned grant delays the report that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of entries that are repaired concurrently.
 const REPAIRS_MAX: usize = 16;
 
 impl LeaseRenewer {
-    /// Maintains the lease and its entries until the lease is permanently lost.
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            () = self.keep_alive() => {}
-            () = self.leave_unsure_servers() => {}
-            () = self.repair_entries() => {}
-        }
-    }
-
     /// Repairs the entries after each keep-alive, and retries on failure. Never returns.
     pub async fn repair_entries(&self) {
         loop {
@@ -36,6 +36,7 @@ impl LeaseRenewer {
                     %error,
                     "the entries of a lease were not repaired"
                 );
+                // Only the keep-alive loop may declare the lease lost, and replace it.
                 if lacks_lease(&error) {
                     self.renew_now.notify_one();
                 }
@@ -46,87 +47,46 @@ impl LeaseRenewer {
 
     /// Binds the missing entries again, deletes grants that nobody uses, and restores metadata.
     async fn repair(&self) -> Result<(), Error> {
+        // Nothing can be bound to a lost lease. Its replacement requests another repair.
         if self.check_loss().is_some() {
             return Ok(());
         }
+
         let lease = self.id();
         let missing = self.bindings().missing();
         repair_each(missing, |holder| self.bind_again(holder, &lease)).await?;
+
         let strays = self.bindings().strays();
-        repair_each(strays, |holder| async move { self.delete_strays(&holder).await.map(drop) })
-            .await?;
+        repair_each(strays, |holder| async move {
+            let _guard = self.lock_and_delete_strays(&holder).await?;
+            Ok(())
+        })
+        .await?;
+
         if self.bindings().take_meta_mismatch() {
             self.restore_meta().await?;
         }
         Ok(())
     }
 
-    /// Locks an entry, and deletes its grants that nobody uses (protocol H12). A new registration
-    /// would otherwise inherit such a grant's fencing token, and a late deletion would hit it.
-    pub async fn delete_strays<'a>(&'a self, holder: &'a Holder) -> Result<EntryGuard<'a>, Error> {
-        let guard = self.locks.lock(holder).await;
-        loop {
-            let Some(token) = self.bindings().next_stray(holder) else { return Ok(guard) };
-            // In `cp`, a twin inherits the fencing token.
-            if self.client.mode() == Mode::Ap || !self.has_later_twin(holder, &self.id()).await? {
-                match self.end(holder, token).await {
-                    Ok(_) | Err(Error::Rejected(_)) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            self.bindings().forget_stray(holder, token);
-        }
-    }
-
-    /// Lists the lease's entries, and writes outdated metadata again (protocol H11).
-    pub async fn restore_meta(&self) -> Result<Vec<Entry>, Error> {
-        let lease = self.id();
-        let query = Query::Lease { lease: lease.clone(), page: Page::default() };
-        let QueryResult::Lease(status) = self.client.query_all(query).await?.value else {
-            return Ok(Vec::new());
-        };
-        let outdated = self.bindings().compare_meta(&status.entries);
-        repair_each(outdated, |entry| self.write_again(entry, &lease)).await?;
-        Ok(status.entries)
-    }
-
-    /// Repeats the owner's last write. If the entry has been lost, the next keep-alive finds out.
-    async fn write_again(&self, entry: Entry, lease: &LeaseId) -> Result<(), Error> {
-        let _guard = self.locks.lock(&entry.holder).await;
-        if self.has_later_twin(&entry.holder, lease).await? {
-            return Ok(());
-        }
-        let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
-        let action = action.with_condition(Condition::Token(entry.token));
-        match self.send(&self.client, &action, lease, Purpose::Restore).await {
-            Ok(granted) => {
-                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
-            }
-            Err(Error::Rejected(_)) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    async fn has_later_twin(&self, holder: &Holder, lease: &LeaseId) -> Result<bool, Error> {
-        let Holder::Member(group, member) = holder else { return Ok(false) };
-        let listed = self.client.membership(group, member).await?;
-        Ok(listed.is_some_and(|listed| self.bindings().is_later_twin(&listed, lease)))
-    }
-
+    /// Registers or joins a missing entry again. A name that has another owner by now is lost.
     async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
         let _guard = self.locks.lock(&holder).await;
         if self.has_later_twin(&holder, lease).await? {
             self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
             return Ok(());
         }
+
+        // During the waits above, the owner may have released or bound the entry, and the lease may
+        // have been lost.
         let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
         if self.bindings().is_former(lease) {
             return Ok(());
         }
-        match self.send(&self.client, &action, lease, Purpose::Restore).await {
+
+        match self.write_entry(&self.client, &action, lease, Purpose::Restore).await {
             Ok(granted) => {
-                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease));
             }
             Err(error) => {
                 let Some(Rejection::NameTaken { current }) = error.rejection() else {
@@ -143,14 +103,79 @@ impl LeaseRenewer {
 
     /// Gives up a name that has a new owner.
     async fn give_up(&self, name: &Holder, current: &Entry) {
+        // Delete the old grant before notifying the owner, whose process may then exit.
         let mut stray = self.bindings().abandoned_grant(name, current);
-        // Delete the grant before notifying the owner, whose process may then exit.
         if let Some(token) = stray
-            && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.end(name, token)).await
+            && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.delete_grant(name, token)).await
         {
             stray = None;
         }
         self.change_bindings(|bindings| bindings.lose_to(name, current.clone(), stray));
+    }
+
+    /// Locks an entry, and deletes its strays. This must precede a new registration, which would
+    /// otherwise inherit a stray's fencing token, so that the late deletion would hit it.
+    pub async fn lock_and_delete_strays<'a>(
+        &'a self,
+        holder: &'a Holder,
+    ) -> Result<EntryGuard<'a>, Error> {
+        let guard = self.locks.lock(holder).await;
+        loop {
+            let Some(token) = self.bindings().next_stray(holder) else { return Ok(guard) };
+
+            // In `cp`, a twin inherits the fencing token, so the deletion would remove the twin.
+            let belongs_to_twin =
+                self.client.mode() == Mode::Cp && self.has_later_twin(holder, &self.id()).await?;
+            if !belongs_to_twin {
+                match self.delete_grant(holder, token).await {
+                    Ok(_) | Err(Error::Rejected(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            self.bindings().forget_stray(holder, token);
+        }
+    }
+
+    /// Lists the lease's entries, and writes outdated metadata again. Returns the entries as they
+    /// were listed.
+    pub async fn restore_meta(&self) -> Result<Vec<Entry>, Error> {
+        let lease = self.id();
+        let query = Query::Lease { lease: lease.clone(), page: Page::default() };
+        let QueryResult::Lease(status) = self.client.query_all(query).await?.value else {
+            return Ok(Vec::new());
+        };
+
+        let outdated = self.bindings().compare_meta(&status.entries);
+        repair_each(outdated, |entry| self.write_again(entry, &lease)).await?;
+        Ok(status.entries)
+    }
+
+    /// Repeats the owner's last write of an entry.
+    async fn write_again(&self, entry: Entry, lease: &LeaseId) -> Result<(), Error> {
+        let _guard = self.locks.lock(&entry.holder).await;
+        if self.has_later_twin(&entry.holder, lease).await? {
+            return Ok(());
+        }
+
+        // The condition keeps the write from registering a name that has just been deleted.
+        let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
+        let action = action.with_condition(Condition::Token(entry.token));
+        match self.write_entry(&self.client, &action, lease, Purpose::Restore).await {
+            Ok(granted) => {
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease));
+            }
+            // If the entry has been lost, the next keep-alive finds out.
+            Err(Error::Rejected(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Looks a member up, and returns whether a later twin has the membership. False for a name.
+    async fn has_later_twin(&self, holder: &Holder, lease: &LeaseId) -> Result<bool, Error> {
+        let Holder::Member(group, member) = holder else { return Ok(false) };
+        let listed = self.client.membership(group, member).await?;
+        Ok(listed.is_some_and(|listed| self.bindings().is_later_twin(&listed, lease)))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Individual lease requests, without background keep-alives.
+//! Individual lease requests, for programs that inspect leases or send their own keep-alives.
+//! Nothing here runs in the background. [`Lease`](crate::Lease) is the lease that renews itself.
 
 use std::time::Duration;
 
@@ -34,13 +35,15 @@ impl Client {
         id: Option<&LeaseId>,
         ttl: Duration,
     ) -> Result<CreatedLease, Error> {
-        // A late duplicate could bring back a lease that the caller has revoked.
+        // A hedged request goes to a second server while the first may still apply it. With a fixed
+        // id, that late duplicate could bring back a lease that the caller has revoked.
         let resend = if id.is_none() { Resend::Hedged } else { Resend::Always };
-        Ok(self.create_lease_at(id, ttl, resend).await?.0.value)
+        let (reply, _server) = self.create_lease_at(id, ttl, resend).await?;
+        Ok(reply.value)
     }
 
     /// Creates a lease, and also returns the server that responded.
-    pub(crate) async fn create_lease_at(
+    pub(super) async fn create_lease_at(
         &self,
         id: Option<&LeaseId>,
         ttl: Duration,
@@ -54,12 +57,16 @@ impl Client {
         // A retry is always safe, because an orphaned lease holds no entries and simply expires.
         let call = Call { resend, ..Call::execute(self.mode(), &action) };
         let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
-        let (lease, ttl_ms, new) = match value {
-            Outcome::LeaseCreated { lease, ttl_ms } => (lease, ttl_ms, true),
-            Outcome::LeaseHeld { lease, ttl_ms } => (lease, ttl_ms, false),
+
+        let value = match value {
+            Outcome::LeaseCreated { lease, ttl_ms } => {
+                CreatedLease { lease, ttl: Duration::from_millis(ttl_ms), new: true }
+            }
+            Outcome::LeaseHeld { lease, ttl_ms } => {
+                CreatedLease { lease, ttl: Duration::from_millis(ttl_ms), new: false }
+            }
             other => return Err(unexpected_outcome(other)),
         };
-        let value = CreatedLease { lease, ttl: Duration::from_millis(ttl_ms), new };
         Ok((Reply { value, revision, provenance }, server))
     }
 

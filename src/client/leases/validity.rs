@@ -1,8 +1,21 @@
-//! Computes how long a client may rely on its lease. The current time is always an argument.
+//! Computes a holder's *deadline*: the instant until which it may rely on its lease.
 //!
-//! Entries live for at least `expires_in` after the last acknowledged keep-alive was *sent*
-//! (protocol C5). The client counts from the same instant, and subtracts a margin because its clock
-//! may run slower than the server's.
+//! The servers cannot stop a process, so a holder has to stop by itself before its lease expires
+//! and another client gets its names. The servers keep a lease for at least `expires_in` after the
+//! last acknowledged keep-alive was *sent* (protocol C5). The client counts from the same instant,
+//! and subtracts a tenth as a margin, because its clock may run slower than the server's.
+//!
+//! For example, with a TTL of 10 s:
+//!
+//! | time | event | deadline |
+//! |---|---|---|
+//! | 0 s | the client sends the request that creates the lease | 9 s |
+//! | 3 s | the client sends a keep-alive | 9 s |
+//! | 8 s | the acknowledgement arrives | 12 s, which is 3 s + 9 s |
+//! | 12 s | nothing else was acknowledged, so the holder stops | passed |
+//! | 13 s | the servers may give the holder's names away | passed |
+//!
+//! This module does no I/O, and the current time is always an argument.
 
 use std::time::Duration;
 
@@ -11,67 +24,89 @@ use crate::event::LeaseLoss;
 
 /// The safety margin is the TTL divided by this number, so the client's clock may run a tenth
 /// slower than the server's.
-const MARGIN_SHARE: u32 = 10;
+const MARGIN_DIVISOR: u32 = 10;
 /// The number of keep-alives per TTL, chosen so that one or two lost responses do no harm.
-const KEEP_ALIVES: u32 = 3;
+const KEEP_ALIVES_PER_TTL: u32 = 3;
 /// Maximum interval between keep-alives, which also bounds how long a holder takes to notice a
 /// deleted entry.
 const KEEP_ALIVE_PERIOD_MAX: Duration = Duration::from_secs(5);
 
-/// The time until which a client may rely on a lease. A loss is final, because the owner may have
-/// acted on it already.
+/// The deadline of one lease. A replacement lease gets a new value of this type.
+///
+/// Invariants:
+/// - The deadline is counted from the sending of an acknowledged request, and never from the
+///   arrival of its response. A response may have been delayed for any length of time.
+/// - The deadline never moves back. The holder may have passed it on, as `quorate lock` does to the
+///   process that kills its command (protocol H3). Only a loss ends the validity earlier.
+/// - A loss is final, and keeps its first reason, because the holder may have acted on it already.
+///   This is why [`Self::loss`] and [`Self::remaining`] *record* a deadline that has passed.
+///
+/// If a keep-alive is acknowledged after the deadline, but before anybody has checked the deadline,
+/// the lease stays valid. That is safe in `cp`, where an acknowledgement proves that the lease has
+/// not expired in between (protocol C4).
 #[derive(Clone, Debug)]
-pub(crate) struct LeaseValidity {
-    until: BootInstant,
-    /// When the last acknowledged keep-alive was sent.
-    renewed: BootInstant,
+pub(super) struct LeaseValidity {
+    /// The first instant at which the lease can no longer be relied on. Never before `renewed_at`.
+    deadline: BootInstant,
+    /// The instant at which the last acknowledged request was sent.
+    renewed_at: BootInstant,
+    /// The lifetime in the first response, which determines the interval between keep-alives.
     ttl: Duration,
     loss: Option<LeaseLoss>,
 }
 
 impl LeaseValidity {
-    /// Starts tracking a lease whose create request was sent at `sent`.
+    /// Starts tracking a lease that a server has created or confirmed. `sent` must have been read
+    /// before the first attempt of that request.
     pub fn new(sent: BootInstant, ttl: Duration) -> Self {
-        Self { until: sent.plus(usable(ttl)), renewed: sent, ttl, loss: None }
+        Self { deadline: deadline_after(sent, ttl), renewed_at: sent, ttl, loss: None }
     }
 
-    /// Records an acknowledged keep-alive that was sent at `sent`.
+    /// Extends the deadline after an acknowledged keep-alive. `sent` must have been read before the
+    /// first attempt of that keep-alive. A lost lease stays lost.
     pub fn renew(&mut self, sent: BootInstant, expires_in: Duration) {
         // A later acknowledgement never shortens the time that an earlier one guaranteed.
-        self.until = self.until.max(sent.plus(usable(expires_in)));
-        self.renewed = self.renewed.max(sent);
+        self.deadline = self.deadline.max(deadline_after(sent, expires_in));
+        self.renewed_at = self.renewed_at.max(sent);
+        debug_assert!(self.renewed_at <= self.deadline, "deadline before its renewal: {self:?}");
     }
 
+    /// Ends the validity regardless of the deadline. An earlier loss keeps its reason.
     pub fn lose(&mut self, loss: LeaseLoss) {
         self.loss.get_or_insert(loss);
     }
 
-    /// Returns why the lease is lost, if it is.
+    /// Returns why the lease is lost, if it is. Records the loss if the deadline has passed.
     pub fn loss(&mut self, now: BootInstant) -> Option<LeaseLoss> {
-        if now >= self.until {
+        if now >= self.deadline {
             self.lose(LeaseLoss::Unrenewed);
         }
         self.loss
     }
 
-    /// Returns how long the lease can be relied on without another keep-alive.
+    /// Returns how long the lease can be relied on without another keep-alive, which is zero
+    /// exactly if the lease is lost. Records the loss if the deadline has passed.
     pub fn remaining(&mut self, now: BootInstant) -> Duration {
-        match self.loss(now) {
-            Some(_) => Duration::ZERO,
-            None => self.until.since(now),
+        if self.loss(now).is_some() {
+            return Duration::ZERO;
         }
+        let remaining = self.deadline.since(now);
+        debug_assert!(!remaining.is_zero(), "valid at {now:?} without any time left: {self:?}");
+        remaining
     }
 
     /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads out the
-    /// keep-alives of many clients.
+    /// keep-alives of many clients over the last fifth of the period.
     pub fn next_keep_alive(&self, jitter: f64) -> BootInstant {
-        self.renewed
-            .plus((self.ttl / KEEP_ALIVES).min(KEEP_ALIVE_PERIOD_MAX).mul_f64(0.8 + 0.2 * jitter))
+        let period = (self.ttl / KEEP_ALIVES_PER_TTL).min(KEEP_ALIVE_PERIOD_MAX);
+        self.renewed_at.plus(period.mul_f64(0.8 + 0.2 * jitter))
     }
 }
 
-fn usable(expires_in: Duration) -> Duration {
-    expires_in - expires_in / MARGIN_SHARE
+/// Returns the deadline that one acknowledged request guarantees.
+fn deadline_after(sent: BootInstant, expires_in: Duration) -> BootInstant {
+    let margin = expires_in / MARGIN_DIVISOR;
+    sent.plus(expires_in - margin)
 }
 
 #[cfg(test)]
