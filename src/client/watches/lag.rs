@@ -1,4 +1,12 @@
 //! Measures how far a watch is behind its server (protocol M4). This module does no I/O.
+//!
+//! The server sends a heartbeat every 2 s, with its own clock and its *backlog*: the age of the
+//! oldest event that it has not sent yet. The server cannot see what is queued in proxies and
+//! socket buffers. That *delay* shows in heartbeats that arrive further apart than they were sent,
+//! so the two clocks need not agree.
+//!
+//! For example, two heartbeats are sent 2 s apart and arrive 5 s apart, so the second one has a
+//! delay of about 3 s. If it reports a backlog of 1.5 s, the *lag* is 4.5 s: the watch is behind.
 
 use std::time::Duration;
 
@@ -14,12 +22,9 @@ const CAUGHT_UP_AGE: Duration = BEHIND_AGE.saturating_sub(HeartbeatBody::PERIOD)
 /// The server's clock may be slower than the client's by one part in this many.
 const DRIFT_DIVISOR: u32 = 100;
 
-/// The lag of a watch, which is the backlog at the server plus the delay on the way.
-///
-/// The server cannot see what is queued in proxies and socket buffers. That delay shows in
-/// heartbeats that arrive further apart than they were sent, so the clocks need not agree.
+/// The lag of a watch: the backlog and delay of the last heartbeat, plus the time since it arrived.
 #[derive(Debug, Default)]
-pub(crate) struct LagMeter {
+pub(super) struct LagMeter {
     /// `None` until the stream has had a heartbeat.
     last: Option<ReceivedHeartbeat>,
     is_behind: bool,
@@ -29,7 +34,7 @@ pub(crate) struct LagMeter {
 struct ReceivedHeartbeat {
     body: HeartbeatBody,
     arrived: Instant,
-    /// How much longer this heartbeat has travelled than the fastest one.
+    /// The time by which this heartbeat has travelled longer than the fastest one.
     delay: Duration,
 }
 
@@ -45,12 +50,18 @@ impl LagMeter {
         self.last = None;
     }
 
+    /// Records a heartbeat that has just arrived. The first one of a stream counts as not delayed.
     pub fn record(&mut self, body: HeartbeatBody, now: Instant) {
-        let delay = self.last.map_or(Duration::ZERO, |last| {
-            let interval =
+        let mut delay = Duration::ZERO;
+        if let Some(last) = self.last {
+            let sent_apart =
                 Duration::from_millis(body.elapsed_ms.saturating_sub(last.body.elapsed_ms));
-            (last.delay + (now - last.arrived)).saturating_sub(interval + interval / DRIFT_DIVISOR)
-        });
+            let arrived_apart = now - last.arrived;
+
+            // Without this allowance, a slow server clock would add up to a large delay over time.
+            let drift = sent_apart / DRIFT_DIVISOR;
+            delay = (last.delay + arrived_apart).saturating_sub(sent_apart + drift);
+        }
         self.last = Some(ReceivedHeartbeat { body, arrived: now, delay });
     }
 
@@ -71,7 +82,11 @@ impl LagMeter {
     pub fn update(&mut self, now: Instant) -> Option<bool> {
         let limit = if self.is_behind { CAUGHT_UP_AGE } else { BEHIND_AGE };
         let is_behind = self.last.is_some_and(|last| last.lag() + (now - last.arrived) >= limit);
-        (std::mem::replace(&mut self.is_behind, is_behind) != is_behind).then_some(is_behind)
+        if is_behind == self.is_behind {
+            return None;
+        }
+        self.is_behind = is_behind;
+        Some(is_behind)
     }
 }
 

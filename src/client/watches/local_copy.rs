@@ -1,4 +1,7 @@
 //! A copy of some entries, which a background task keeps up to date.
+//!
+//! The task follows a [`Watch`], and publishes an immutable snapshot of its entries after each
+//! batch of changes. Readers get the newest snapshot, so a slow reader never delays the watch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +26,7 @@ type CopyState = Option<Result<Arc<[Entry]>, Error>>;
 #[must_use = "dropping a copy ends its watch"]
 pub struct LocalCopy {
     state: watch::Receiver<CopyState>,
+    /// True only while the watch is current and all of its changes have been published.
     is_current: Arc<AtomicBool>,
 }
 
@@ -43,8 +47,10 @@ impl Client {
         let watch = self.watch(filter).with_state().with_grace(ttl);
         let is_current = Arc::new(AtomicBool::new(false));
         let copy = LocalCopy { state: receiver, is_current: is_current.clone() };
+
         tokio::spawn(async move {
             tokio::select! {
+                // The last clone of the copy was dropped.
                 () = sender.closed() => {}
                 error = follow(watch, &sender, &is_current) => {
                     sender.send_replace(Some(Err(error)));
@@ -96,27 +102,35 @@ async fn follow(
     sender: &watch::Sender<CopyState>,
     is_current: &AtomicBool,
 ) -> Error {
-    let mut has_changed = false;
+    let mut needs_publishing = false;
     loop {
-        // All changes that have arrived are applied first, so that a burst costs only one copy.
+        // Apply all changes that have arrived before publishing, so that a burst costs one copy.
         let next = watch.next_with_warnings();
-        let update = if has_changed { next.now_or_never() } else { Some(next.await) };
-        is_current.fetch_and(watch.is_current(), Ordering::Release);
+        let update = if needs_publishing { next.now_or_never() } else { Some(next.await) };
+
+        // Readers learn immediately that the copy is stale.
+        if !watch.is_current() {
+            is_current.store(false, Ordering::Release);
+        }
+
         match update {
+            // No further update is ready, so the batch is complete.
             None => {
                 sender.send_replace(Some(Ok(watch.entries().cloned().collect())));
-                has_changed = false;
+                needs_publishing = false;
             }
-            Some(Ok(WatchUpdate::Synced)) => has_changed |= sender.borrow().is_none(),
-            Some(Ok(WatchUpdate::Change(_))) => has_changed = true,
+            // Only the first state is news. The differences of later ones arrive as changes.
+            Some(Ok(WatchUpdate::Synced)) => needs_publishing |= sender.borrow().is_none(),
+            Some(Ok(WatchUpdate::Change(_))) => needs_publishing = true,
             Some(Ok(_)) => {}
             Some(Err(WatchError::Rejected(causes))) => return Error::NoResponse(causes),
             Some(Err(WatchError::Compacted { .. })) => {
                 unreachable!("the watch has asked for no position")
             }
         }
+
         // The copy becomes current only after the watch's entries have been published.
-        if !has_changed {
+        if !needs_publishing {
             is_current.store(watch.is_current(), Ordering::Release);
         }
     }

@@ -1,4 +1,8 @@
 //! Messages: sending them to names and groups, and an [`Inbox`] that receives them.
+//!
+//! A message reaches only the inboxes that are open when it is sent. An inbox is an event stream
+//! that fails over like a watch. Unlike a watch it cannot resume, so it reports a gap whenever it
+//! has opened a new stream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,12 +23,12 @@ use crate::error::{Cause, Error};
 use crate::transport::call::Call;
 use crate::transport::request;
 
-/// Maximum size of an event. A message is at most 64 KiB.
+/// Maximum size of an event, in bytes. A message is at most 64 KiB.
 const EVENT_LEN_MAX: usize = 1 << 20;
 /// A stream that lived this long counts as a success.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// `ap`: how often an inbox checks whether its server is unsure, which the stream itself does not
-/// report.
+/// `ap`: the interval at which an inbox checks whether its server is unsure (may be missing
+/// entries), which the stream itself does not report.
 const SURE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 impl Client {
@@ -72,10 +76,11 @@ impl Client {
     /// [`Inbox::opened`] or [`Inbox::next`].
     pub fn inbox(&self, owner: impl IntoIdent<Owner>) -> Result<Inbox, Error> {
         let stream = FailoverStream::new(self, EVENT_LEN_MAX);
-        Ok(Inbox { stream, owner: ident(owner)?, opened: None, ready: VecDeque::new() })
+        Ok(Inbox { stream, owner: ident(owner)?, opened_at: None, ready: VecDeque::new() })
     }
 }
 
+/// Encodes a message, and checks its size.
 fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentError> {
     const WHAT: &str = "a message";
     let message = to_raw_value(message).map_err(|_| IdentError::Malformed {
@@ -131,8 +136,9 @@ pub enum InboxUpdate {
 pub struct Inbox {
     stream: FailoverStream,
     owner: Owner,
-    /// When a server last opened the inbox, if one has.
-    opened: Option<Instant>,
+    /// The time at which a server last opened the inbox, if one has.
+    opened_at: Option<Instant>,
+    /// The gaps and interruptions that `next` has not returned yet.
     ready: VecDeque<InboxUpdate>,
 }
 
@@ -149,28 +155,24 @@ impl Inbox {
     /// Cancel-safe.
     pub async fn next(&mut self) -> Result<InboxUpdate, Error> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
-                return Ok(event);
+            if let Some(update) = self.ready.pop_front() {
+                return Ok(update);
             }
             if !self.stream.is_open() {
                 self.open().await?;
                 continue;
             }
-            let mode = self.stream.client().mode();
-            let event = self.stream.next().await;
-            match event.and_then(|event| {
-                read(mode, &event).map_err(|error| Cause::InvalidResponse(error.to_string()))
-            }) {
-                Ok(Some(event)) => {
+
+            match self.read_event().await {
+                Ok(Some(update)) => {
                     self.stream.reset_backoff();
-                    return Ok(event);
+                    return Ok(update);
                 }
-                // Ignore event types from newer releases.
                 Ok(None) => {}
                 Err(cause) => {
                     tracing::debug!(%cause, "an inbox was interrupted");
                     // Keep backing off from a server that closes every stream immediately.
-                    if self.opened.is_some_and(|opened| opened.elapsed() > STABLE_AFTER) {
+                    if self.opened_at.is_some_and(|opened| opened.elapsed() > STABLE_AFTER) {
                         self.stream.reset_backoff();
                     }
                     self.change_server(cause);
@@ -179,40 +181,47 @@ impl Inbox {
         }
     }
 
-    /// Asks one server to open the inbox.
+    /// Asks one server to open the inbox. Fails only if trying further servers cannot help.
     async fn open(&mut self) -> Result<(), Error> {
         let client = self.stream.client();
         let request = request::inbox(client.mode(), &self.owner, client.options().timeout);
-        match self.stream.open(request).await {
-            Ok(()) => {
-                self.stream.end_interruption();
-                self.stream.prefer_server();
-                if self.stream.client().mode() == Mode::Ap {
-                    self.stream.start_search(SURE_CHECK_PERIOD);
-                }
-                if self.opened.replace(Instant::now()).is_some() {
-                    self.ready.push_back(InboxUpdate::Gap { lost: None });
-                }
-                Ok(())
-            }
-            Err(cause) => {
-                self.stream.check_rejection(&cause).map_err(Error::NoResponse)?;
-                self.change_server(cause);
-                Ok(())
-            }
+        if let Err(cause) = self.stream.open(request).await {
+            self.stream.check_rejection(&cause).map_err(Error::NoResponse)?;
+            self.change_server(cause);
+            return Ok(());
         }
+
+        self.stream.end_interruption();
+        self.stream.prefer_server();
+        if self.stream.client().mode() == Mode::Ap {
+            self.stream.start_search(SURE_CHECK_PERIOD);
+        }
+
+        // Messages may have been sent since the previous stream broke.
+        if self.opened_at.is_some() {
+            self.ready.push_back(InboxUpdate::Gap { lost: None });
+        }
+        self.opened_at = Some(Instant::now());
+        Ok(())
+    }
+
+    async fn read_event(&mut self) -> Result<Option<InboxUpdate>, Cause> {
+        let event = self.stream.next().await?;
+        parse_event(self.stream.client().mode(), &event)
+            .map_err(|error| Cause::InvalidResponse(error.to_string()))
     }
 
     fn change_server(&mut self, cause: Cause) {
         self.stream.change_server();
-        if self.stream.report_interruption() {
+        if self.stream.take_interruption() {
             self.ready.push_back(InboxUpdate::Interrupted(cause));
         }
     }
 }
 
-fn read(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, DecodeError> {
-    Ok(Some(match event.event.as_str() {
+/// Parses an inbox event. Returns `None` for event types from newer releases.
+fn parse_event(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, DecodeError> {
+    let update = match event.event.as_str() {
         "message" => {
             let InboxMessageBody { name, group, token, message } =
                 serde_json::from_str(&event.data)?;
@@ -229,7 +238,8 @@ fn read(mode: Mode, event: &SentEvent) -> Result<Option<InboxUpdate>, DecodeErro
             InboxUpdate::Gap { lost: Some(lost) }
         }
         _ => return Ok(None),
-    }))
+    };
+    Ok(Some(update))
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@
 //! - [`local_copy`]: a copy that a background task keeps up to date
 //! - [`messages`]: sends messages, and receives them in an inbox
 
-pub(crate) mod lag;
+mod lag;
 pub(crate) mod local_copy;
 pub(crate) mod messages;
 pub(crate) mod stream;
-pub(crate) mod view;
+mod view;
 pub(crate) mod watch;

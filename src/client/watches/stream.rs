@@ -1,4 +1,11 @@
-//! Event streams, either from a single server or with failover.
+//! Streams of server-sent events, on which watches and inboxes are built.
+//!
+//! - [`EventStream`] reads from one server, and detects when that server has gone silent.
+//! - [`ServerWatch`] is the public watch of one server, without failover.
+//! - [`FailoverStream`] chooses the server at which a broken stream is opened again. In `ap`, it
+//!   also leaves a server that is *unsure*, which means that the server may be missing entries.
+//!
+//! A *probe* is a separate request that only checks whether a server responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,22 +30,23 @@ use crate::transport::response;
 use crate::transport::search::{self, SEARCH_TIMEOUT, Standing};
 use crate::transport::server_client::ServerClient;
 
-/// How long a server may be silent on a stream. It sends something every 5 s.
+/// Maximum time for which a server may be silent on a stream. It sends something every 5 s.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long a stream may be silent before its server is probed, and the timeout of the probe. A
+/// The time for which a stream is silent before its server is probed, and the probe's timeout. A
 /// paused or unreachable server does not close its connections, so only a probe detects it quickly.
 /// The heartbeats of a watch are more frequent, so a healthy watch needs no second connection.
 const PROBE_PERIOD: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a watch event. One event may contain 10,000 entries that expire with the same
-/// lease.
-pub(crate) const WATCH_EVENT_LEN_MAX: usize = 256 << 20;
+/// Maximum size of a watch event, in bytes. One event may contain 10,000 entries that expire with
+/// the same lease.
+pub(super) const WATCH_EVENT_LEN_MAX: usize = 256 << 20;
 
 /// A stream of events from one server.
 #[derive(Debug)]
-pub(crate) struct EventStream {
+struct EventStream {
     body: Box<StreamBody>,
     decoder: Decoder,
+    /// The time at which the last bytes were read.
     last_heard: Instant,
     /// The server, if it is probed while the stream is silent.
     probed: Option<Arc<ServerClient>>,
@@ -56,39 +64,38 @@ impl EventStream {
         timeout: Duration,
         event_len_max: usize,
     ) -> Result<Self, Cause> {
-        match caller.stream(prepared, timeout).await? {
-            ResponseStart::Stream(body) => {
-                let decoder = Decoder::new(event_len_max);
-                let now = Instant::now();
-                Ok(Self {
-                    body,
-                    decoder,
-                    last_heard: now,
-                    probed: None,
-                    last_probe: now,
-                    probe: JoinSet::new(),
-                })
-            }
-            ResponseStart::Whole(whole) => Err(response::stream_failure(mode, &whole)),
-        }
+        let body = match caller.stream(prepared, timeout).await? {
+            ResponseStart::Stream(body) => body,
+            ResponseStart::Whole(whole) => return Err(response::stream_failure(mode, &whole)),
+        };
+        let now = Instant::now();
+        Ok(Self {
+            body,
+            decoder: Decoder::new(event_len_max),
+            last_heard: now,
+            probed: None,
+            last_probe: now,
+            probe: JoinSet::new(),
+        })
     }
 
     /// Returns the next event. An error ends the stream. Cancel-safe.
     async fn next(&mut self) -> Result<SentEvent, Cause> {
         loop {
-            if let Some(event) = self
-                .decoder
-                .next_event()
-                .map_err(|error| Cause::InvalidResponse(error.to_string()))?
-            {
-                return Ok(event);
+            match self.decoder.next_event() {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) => {}
+                Err(error) => return Err(Cause::InvalidResponse(error.to_string())),
             }
+
             let piece = self.next_piece().await?;
             self.last_heard = Instant::now();
-            // The server is alive, regardless of the probe's result.
+
+            // The server is alive, regardless of the probe's result. Dropping the probe cancels it.
             if !self.probe.is_empty() {
                 self.probe = JoinSet::new();
             }
+
             match piece {
                 Some(bytes) => self.decoder.push(&bytes),
                 None => return Err(Cause::Lost(IoError::other("the server ended the stream"))),
@@ -120,7 +127,7 @@ impl EventStream {
 }
 
 /// Parses a watch event. Returns `None` for event types from newer releases.
-pub(crate) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
+pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
     let id = if event.has_id { event.id.as_deref() } else { None };
     read_message(mode, &event.event, id, &event.data)
         .map_err(|error| Cause::InvalidResponse(error.to_string()))
@@ -151,46 +158,63 @@ impl ServerWatch {
     /// Returns the next message. An error ends the watch. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Cause> {
         loop {
-            if let Some(message) = watch_message(self.mode, &self.stream.next().await?)? {
+            let event = self.stream.next().await?;
+            if let Some(message) = watch_message(self.mode, &event)? {
                 return Ok(message);
             }
         }
     }
 }
 
-/// A stream that is reopened at the next server when its server fails. The caller supplies the
-/// request for each new server.
+/// A stream that is reopened at the next server when its server fails.
+///
+/// The caller drives the stream, because only the caller knows what to request from a new server:
+///
+/// 1. Call [`open`](Self::open). If that fails, [`check_rejection`](Self::check_rejection) decides
+///    whether to give up. Otherwise continue with step 3.
+/// 2. Call [`next`](Self::next) until it fails.
+/// 3. Call [`change_server`](Self::change_server), and start again.
+///
+/// `server` changes only while the stream is closed, and closing the stream cancels the search for
+/// a sure server. A search therefore never interrupts a stream at another server.
 #[derive(Debug)]
-pub(crate) struct FailoverStream {
+pub(super) struct FailoverStream {
     client: Client,
+    /// Maximum size of an event, in bytes.
     event_len_max: usize,
+    stream: Option<EventStream>,
+
     /// The server that has the stream, or is asked next.
     server: Position,
-    /// The server at which the stream last worked, and why the stream left that server.
-    origin: (Position, MoveReason),
-    /// The running search for a sure server, if any. Dropping it cancels the search.
-    search: JoinSet<Position>,
-    /// The sure server that is to be asked next.
-    found: Option<Position>,
-    /// When the next search may begin. An endpoint may be a load balancer that routes the search to
-    /// a sure server but the stream to an unsure one.
-    next_search: Instant,
+    /// The server at which the stream last worked.
+    last_working: Position,
+    /// The reason why the stream has left `last_working`, if it has.
+    move_reason: MoveReason,
+
     backoff: Backoff,
+    /// The earliest time at which the next server may be asked.
+    not_before: Instant,
     /// True if the next attempt to open the stream follows a timeout (protocol H10).
     needs_probes: bool,
-    stream: Option<EventStream>,
-    /// When the next server may be asked.
-    not_before: Instant,
     /// True if the current interruption has been reported.
-    reported: bool,
+    is_interruption_reported: bool,
+
+    /// The running search for a sure server, if any. Dropping it cancels the search.
+    search: JoinSet<Position>,
+    /// The result of the search, which is to be asked next.
+    sure_server: Option<Position>,
+    /// The earliest time for the next search. An endpoint may be a load balancer that routes the
+    /// search to a sure server but the stream to an unsure one, which would cause a busy loop.
+    next_search: Instant,
+
     /// The failures since the stream was last open, if a server has rejected the client.
     agreement: Agreement,
-    /// How long all servers may reject a stream that has been open before it fails. A holder's
-    /// stream keeps trying for as long as its lease could (protocol H9).
+    /// The time at which all servers first rejected the client, since the stream was last open.
+    rejected_since: Option<Instant>,
+    /// The time for which all servers may reject a stream that has been open before it fails. A
+    /// holder's stream keeps trying for as long as its lease could (protocol H9).
     pub grace: Duration,
     has_opened: bool,
-    /// When the servers first agreed to reject the client, since the stream was last open.
-    rejected_since: Option<Instant>,
 }
 
 impl FailoverStream {
@@ -200,20 +224,21 @@ impl FailoverStream {
         Self {
             client: client.clone(),
             event_len_max,
-            server,
-            origin: (server, MoveReason::Failed),
-            search: JoinSet::new(),
-            found: None,
-            next_search: Instant::now(),
-            backoff: Backoff::default(),
-            needs_probes: false,
             stream: None,
+            server,
+            last_working: server,
+            move_reason: MoveReason::Failed,
+            backoff: Backoff::default(),
             not_before: Instant::now(),
-            reported: false,
+            needs_probes: false,
+            is_interruption_reported: false,
+            search: JoinSet::new(),
+            sure_server: None,
+            next_search: Instant::now(),
             agreement: Agreement::default(),
+            rejected_since: None,
             grace: Duration::ZERO,
             has_opened: false,
-            rejected_since: None,
         }
     }
 
@@ -227,9 +252,11 @@ impl FailoverStream {
 
     /// Opens the stream at the current server. Cancel-safe.
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
+        debug_assert!(!self.is_open(), "the stream is open already");
         sleep_until(self.not_before).await;
 
-        let mode = self.client.mode();
+        // After a rejection or a timeout, probe first, so that a silent server does not cost a
+        // whole timeout (protocol H9, H10).
         if self.agreement.is_pending() {
             let limit = self.client.options().timeout.min(CONFIRM_TIMEOUT);
             let caller = self.client.servers().caller(self.server, Instant::now() + limit).await?;
@@ -238,12 +265,14 @@ impl FailoverStream {
             self.skip_silent_servers().await;
         }
 
+        let mode = self.client.mode();
         let deadline = Instant::now() + self.client.options().timeout;
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let stream =
             EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
         self.stream = Some(EventStream { probed: Some(caller), ..stream });
+
         self.agreement = Agreement::default();
         self.has_opened = true;
         self.rejected_since = None;
@@ -261,6 +290,7 @@ impl FailoverStream {
     pub fn check_rejection(&mut self, cause: &Cause) -> Result<(), Causes> {
         self.needs_probes = is_timeout(cause);
 
+        // Every server would reject the request for the same reason.
         let servers = self.client.servers();
         if let Cause::Rejected { code, .. } = cause
             && matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection)
@@ -268,8 +298,12 @@ impl FailoverStream {
         {
             return Err(Causes::of(servers.describe(self.server), cause.clone()));
         }
+
+        // One server's configuration may be wrong, so its rejection counts only if all agree.
         self.agreement.record(servers.describe(self.server), cause);
         let Some(causes) = self.agreement.unanimous(servers.describe_all()) else { return Ok(()) };
+
+        // Even then, a stream that has worked before keeps trying for its grace period.
         let since = *self.rejected_since.get_or_insert_with(Instant::now);
         if self.has_opened && since.elapsed() < self.grace {
             return Ok(());
@@ -285,50 +319,27 @@ impl FailoverStream {
         };
         tokio::select! {
             event = stream.next() => {
-                if let (Err(_), Some(caller)) = (&event, &stream.probed) {
+                // The idle connections to this server are probably broken too (protocol H8).
+                if event.is_err() && let Some(caller) = &stream.probed {
                     caller.close_idle();
                 }
                 self.needs_probes = event.as_ref().is_err_and(is_timeout);
                 event
             }
             Some(Ok(sure)) = self.search.join_next() => {
-                self.found = Some(sure);
+                self.sure_server = Some(sure);
                 self.next_search = Instant::now() + SEARCH_PAUSE;
                 Err(Cause::Lost(IoError::other("the server is unsure, and another one is sure")))
             }
         }
     }
 
-    /// `ap`: periodically checks whether the current server is unsure, and if so looks for a sure
-    /// server. If one is found, the stream is interrupted and reopened there. Otherwise, the client
-    /// reports an event if the current server cannot reach a majority.
+    /// `ap`: starts to [search for a sure server](find_sure_server). If one is found,
+    /// [`FailoverStream::next`] fails, and the stream is reopened there.
     pub fn start_search(&mut self, period: Duration) {
-        let client = self.client.clone();
-        let here = self.server;
-        let mut next = self.next_search;
         self.stop_search();
-        self.search.spawn(async move {
-            let servers = client.servers();
-            let probe = search::probe();
-            let options = CallOptions::with_timeout(SEARCH_TIMEOUT);
-            loop {
-                sleep_until(next).await;
-                let reply = search::ask_one(servers, here, &probe, &options).await;
-                let standing = reply.map(|reply| Standing::of(&reply.provenance));
-                if standing.is_some_and(|standing| standing < Standing::Sure)
-                    && let Some(sure) =
-                        search::find_better(servers, here, Standing::Unsure, SEARCH_TIMEOUT).await
-                {
-                    return sure;
-                }
-                match standing {
-                    Some(Standing::NoMajority) => servers.report_no_majority(here),
-                    Some(Standing::Unsure | Standing::Sure) => servers.note_majority(here),
-                    None => {}
-                }
-                next = Instant::now() + period.mul_f64(client.env().jitter(0.8..1.2));
-            }
-        });
+        let client = self.client.clone();
+        self.search.spawn(find_sure_server(client, self.server, self.next_search, period));
     }
 
     pub fn stop_search(&mut self) {
@@ -337,16 +348,17 @@ impl FailoverStream {
 
     /// Ends an interruption, because the server has sent something. The next one is reported again.
     pub fn end_interruption(&mut self) {
-        self.reported = false;
+        self.is_interruption_reported = false;
     }
 
     /// Moves the client to the stream's current server, if the client still uses the stream's
     /// previous server.
     pub fn prefer_server(&mut self) {
-        let (from, reason) = std::mem::replace(&mut self.origin, (self.server, MoveReason::Failed));
-        if from != self.server {
-            self.client.servers().move_on(from, self.server, reason);
+        if self.last_working != self.server {
+            self.client.servers().move_on(self.last_working, self.server, self.move_reason);
         }
+        self.last_working = self.server;
+        self.move_reason = MoveReason::Failed;
     }
 
     /// Resets the backoff after a success.
@@ -360,23 +372,63 @@ impl FailoverStream {
         self.stop_search();
     }
 
-    /// Advances to the next server, with a backoff if all servers have failed.
+    /// Closes the stream, and chooses the server to ask next: the sure one that a search has found,
+    /// or else the next in order, with a backoff once all servers have failed.
     pub fn change_server(&mut self) {
         self.close();
-        if let Some(sure) = self.found.take() {
+        if let Some(sure) = self.sure_server.take() {
             self.server = sure;
-            self.origin.1 = MoveReason::Unsure;
+            self.move_reason = MoveReason::Unsure;
             return;
         }
-        self.server = self.client.servers().after(self.server);
-        self.not_before =
-            Instant::now() + self.backoff.next(self.client.servers().count(), self.client.env());
+
+        let servers = self.client.servers();
+        self.server = servers.after(self.server);
+        self.not_before = Instant::now() + self.backoff.next(servers.count(), self.client.env());
     }
 
-    /// Returns whether to report an interruption: once, and only after every server has failed.
-    pub fn report_interruption(&mut self) -> bool {
-        let report = self.backoff.all_were_tried(self.client.servers().count()) && !self.reported;
-        self.reported |= report;
-        report
+    /// Returns true once for each interruption, and only after every server has failed. A failover
+    /// that succeeds earlier is not worth reporting.
+    pub fn take_interruption(&mut self) -> bool {
+        let have_all_failed = self.backoff.all_were_tried(self.client.servers().count());
+        if !have_all_failed || self.is_interruption_reported {
+            return false;
+        }
+        self.is_interruption_reported = true;
+        true
+    }
+}
+
+/// Checks the `current` server about once per `period`. Returns another server as soon as that one
+/// is sure while the current one is not.
+async fn find_sure_server(
+    client: Client,
+    current: Position,
+    mut next_check: Instant,
+    period: Duration,
+) -> Position {
+    let servers = client.servers();
+    let probe = search::probe();
+    let options = CallOptions::with_timeout(SEARCH_TIMEOUT);
+    loop {
+        sleep_until(next_check).await;
+
+        // A server that does not respond is left to the stream's own probes.
+        if let Some(reply) = search::ask_one(servers, current, &probe, &options).await {
+            let standing = Standing::of(&reply.provenance);
+            if standing < Standing::Sure
+                && let Some(sure) =
+                    search::find_better(servers, current, Standing::Unsure, SEARCH_TIMEOUT).await
+            {
+                return sure;
+            }
+
+            // The stream stays, so the program should know if its server is in a minority.
+            match standing {
+                Standing::NoMajority => servers.report_no_majority(current),
+                Standing::Unsure | Standing::Sure => servers.note_majority(current),
+            }
+        }
+        next_check = Instant::now() + period.mul_f64(client.env().jitter(0.8..1.2));
     }
 }

@@ -1,5 +1,14 @@
 //! A watch's copy of the entries, and the changes that it derives from that copy. This module does
 //! no I/O.
+//!
+//! A fault of the registry should not look as if all members had left and joined again. So when a
+//! watch has to read the whole state again, the view reports only the differences. It also *holds
+//! back* deletions that it learns from an *unsure* `ap` server, which may lack live entries merely
+//! because it is partitioned or has restarted (protocol H4).
+//!
+//! For example, the view has the members a and b, and an unsure server lists only a. Nothing is
+//! reported. If b reappears unchanged, the watcher never notices. If the server becomes sure and
+//! still lacks b, the view reports that b has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +18,14 @@ use quorate_api::{Change, EndReason, Entry, Group, Holder, Member, Name};
 ///
 /// Invariants:
 /// - A watcher that applies the returned changes has exactly `entries`, except for their revisions.
-/// - `held_back` is the subset of `entries` that the server does not list. An unsure server may
-///   lack them merely because it is partitioned or has restarted. They are reported as deleted only
-///   when a sure server lacks them too.
+/// - `held_back` is a subset of `entries`: those that the server does not list.
 #[derive(Debug, Default)]
-pub(crate) struct WatchView {
+pub(super) struct WatchView {
     entries: BTreeMap<ViewKey, Entry>,
     held_back: BTreeSet<ViewKey>,
 }
 
+/// The identity of an entry. A name keeps its key when its owner changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ViewKey {
     Name(Name),
@@ -54,78 +62,94 @@ impl WatchView {
             | Change::Updated { entry, .. }
             | Change::Joined { entry } => {
                 let key = ViewKey::of(entry);
-                let is_back = self.held_back.remove(&key);
-                match self.entries.insert(key, entry.clone()) {
-                    // The server does not know that the watcher still has the entry.
-                    Some(before) if is_back || matches!(change, Change::Joined { .. }) => {
-                        difference(Some(before), entry.clone())
-                    }
-                    Some(before) if before == *entry => None,
-                    Some(_) | None => Some(change),
+                let was_held_back = self.held_back.remove(&key);
+                let Some(before) = self.entries.insert(key, entry.clone()) else {
+                    return Some(change);
+                };
+
+                // The server takes the entry for new, but the watcher still has it.
+                if was_held_back || matches!(change, Change::Joined { .. }) {
+                    return difference(Some(before), entry.clone());
                 }
+                if before == *entry { None } else { Some(change) }
             }
+
             Change::Ended { entry, reason } | Change::Left { entry, reason } => {
                 let key = ViewKey::of(entry);
-                if is_unsure
-                    && *reason == EndReason::LeaseExpired
-                    && self.entries.contains_key(&key)
-                {
+
+                // The holder may be alive, and send its keep-alives to the other side of a
+                // partition. An explicit deletion is real even at an unsure server.
+                let is_doubtful = is_unsure && *reason == EndReason::LeaseExpired;
+                if is_doubtful && self.entries.contains_key(&key) {
                     self.held_back.insert(key);
                     return None;
                 }
+
                 self.held_back.remove(&key);
-                self.entries.remove(&key).map(|_| change)
+                let was_known = self.entries.remove(&key).is_some();
+                if was_known { Some(change) } else { None }
             }
-            Change::LeaseExpired { .. } => (!is_unsure).then_some(change),
-            Change::Conflict { .. } => Some(change),
+
+            Change::LeaseExpired { .. } if is_unsure => None,
+            Change::LeaseExpired { .. } | Change::Conflict { .. } => Some(change),
         }
     }
 
     /// Compares the view with a server's full state. Returns the new and changed entries, and holds
     /// back the deletion of absent ones.
     pub fn compare(&mut self, state: impl IntoIterator<Item = Entry>) -> Vec<Change> {
+        // Every entry counts as absent until it turns up in the state.
         self.held_back = self.entries.keys().cloned().collect();
-        let changes = state.into_iter().filter_map(|entry| {
+
+        let mut changes = Vec::new();
+        for entry in state {
             let key = ViewKey::of(&entry);
             self.held_back.remove(&key);
-            difference(self.entries.insert(key, entry.clone()), entry)
-        });
-        changes.collect()
+            let before = self.entries.insert(key, entry.clone());
+            changes.extend(difference(before, entry));
+        }
+        changes
     }
 
     /// Deletes the entries that were held back, because a sure server lacks them.
     pub fn release(&mut self) -> Vec<Change> {
-        let gone = std::mem::take(&mut self.held_back)
-            .into_iter()
-            .filter_map(|key| self.entries.remove(&key));
-        let changes = gone.map(|entry| {
+        let mut changes = Vec::new();
+        for key in std::mem::take(&mut self.held_back) {
+            debug_assert!(self.entries.contains_key(&key), "{key:?} is held back but unknown");
+            let Some(entry) = self.entries.remove(&key) else { continue };
+
             // The true reason may have been missed. This is the likely one.
             let reason =
                 if entry.lease.is_some() { EndReason::LeaseExpired } else { EndReason::Given };
-            match entry.holder {
+            changes.push(match entry.holder {
                 Holder::Owner(..) => Change::Ended { entry, reason },
                 Holder::Member(..) => Change::Left { entry, reason },
-            }
-        });
-        changes.collect()
+            });
+        }
+        changes
     }
 }
 
 /// Returns the change that leads from one entry of a key to another, if they differ.
 fn difference(before: Option<Entry>, entry: Entry) -> Option<Change> {
-    let is_same_grant = before.as_ref().is_some_and(|before| before.token == entry.token);
-    if is_same_grant
-        && before
-            .as_ref()
-            .is_some_and(|before| before.meta == entry.meta && before.lease == entry.lease)
-    {
+    let Some(before) = before else {
+        return Some(match entry.holder {
+            Holder::Owner(..) => Change::Registered { entry, previous: None },
+            Holder::Member(..) => Change::Joined { entry },
+        });
+    };
+
+    let is_same_grant = before.token == entry.token;
+    if is_same_grant && before.meta == entry.meta && before.lease == entry.lease {
         return None;
     }
-    Some(match (&entry.holder, before.map(Box::new)) {
-        (Holder::Member(..), None) => Change::Joined { entry },
-        (Holder::Owner(..), previous) if !is_same_grant => Change::Registered { entry, previous },
-        (_, previous) => Change::Updated { entry, previous },
-    })
+
+    // A member with a new grant is only updated, because the watcher has never seen it leave.
+    let previous = Some(Box::new(before));
+    match entry.holder {
+        Holder::Owner(..) if !is_same_grant => Some(Change::Registered { entry, previous }),
+        Holder::Owner(..) | Holder::Member(..) => Some(Change::Updated { entry, previous }),
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,12 @@
 //! A watch that fails over to another server, and resumes after the last change that it returned.
+//!
+//! A watch has no background task. [`Watch::next`] opens a stream if there is none, reads one event
+//! at a time, and turns it into any number of queued updates. Events carry a *position* in the
+//! registry's history, at which the next server can continue.
+//!
+//! If a server cannot continue there, changes were missed, and the watch has to *resync*. A plain
+//! watch can only report that. A watch *with the state* keeps a *view*, which is a copy of the
+//! matching entries. It reads all entries again, and returns how they differ from its view.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -54,7 +62,7 @@ pub enum WatchUpdate {
     Reloading,
 }
 
-/// Why a watch has failed permanently.
+/// The reason why a watch has failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -79,22 +87,29 @@ pub enum WatchError {
 pub struct Watch {
     stream: FailoverStream,
     filter: Filter,
+    /// True if the watch begins with the state, and keeps a view.
     with_state: bool,
     keeps_name_metas: bool,
+
     /// The position at which the next server continues.
     from: WatchFrom,
-    /// The pages so far, while the state is being read.
+    /// The pages so far, while the state is being read. The view is not touched until they are
+    /// complete, so a stream that breaks halfway leaves it consistent.
     pages: Option<Vec<Vec<Entry>>>,
     /// The entries that were returned. `None` until the first state is complete.
     view: Option<WatchView>,
+    /// The updates that `next` has not returned yet. `from` and `view` already include them.
+    ready: VecDeque<WatchUpdate>,
+
+    /// `ap`: true if the server last reported that it may be missing entries.
     is_unsure: bool,
     /// `cp`: true if the server last reported that changes may be late.
     is_stalled: bool,
     /// True if the current outage has been logged.
     has_warned: bool,
     lag: LagMeter,
+    /// The number of streams that were opened so far.
     streams: u64,
-    ready: VecDeque<WatchUpdate>,
 }
 
 impl Client {
@@ -132,7 +147,7 @@ impl Watch {
     }
 
     /// Keeps trying for this long if the servers reject the watch after it has been open.
-    pub(crate) fn with_grace(mut self, grace: Duration) -> Self {
+    pub(super) fn with_grace(mut self, grace: Duration) -> Self {
         self.stream.grace = grace;
         self
     }
@@ -161,14 +176,16 @@ impl Watch {
     /// Returns the position after the last update, from which another watch could resume. Returns
     /// `None` while a state or its differences have been only partly returned.
     pub fn position(&self) -> Option<&Position> {
+        // `from` is already past the queued updates, so a watch that resumed there would miss them.
+        let has_queued_changes = self
+            .ready
+            .iter()
+            .any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_)));
+        if has_queued_changes {
+            return None;
+        }
+
         match &self.from {
-            _ if self
-                .ready
-                .iter()
-                .any(|update| matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_))) =>
-            {
-                None
-            }
             WatchFrom::Now => None,
             WatchFrom::After(position) | WatchFrom::Resume(position) => Some(position),
         }
@@ -197,7 +214,7 @@ impl Watch {
     /// returns the differences. Any other watch continues at its position.
     pub fn set_filter(&mut self, filter: Filter) {
         self.filter = filter;
-        self.pages = self.with_state.then(Vec::new);
+        self.pages = if self.with_state { Some(Vec::new()) } else { None };
         self.stream.close();
     }
 
@@ -219,16 +236,10 @@ impl Watch {
                 return Ok(update);
             }
             if !self.stream.is_open() {
-                let request = self.request();
-                match self.stream.open(request).await {
-                    Ok(()) => {
-                        self.streams += 1;
-                        self.lag.begin_stream();
-                    }
-                    Err(cause) => self.open_failed(cause)?,
-                }
+                self.open().await?;
                 continue;
             }
+
             match self.read_event().await {
                 Ok(()) => self.report_lag(),
                 Err(cause) => {
@@ -262,37 +273,19 @@ impl Watch {
             tracing::warn!(filter = ?self.filter, "a watch is waiting for a server: {reason}");
         }
     }
+}
 
-    /// Handles the next event. Returns without one when the watch falls behind.
-    async fn read_event(&mut self) -> Result<(), Cause> {
-        let event = match (self.lag.deadline(), &self.pages) {
-            (Some(deadline), None) => match timeout_at(deadline, self.stream.next()).await {
-                Ok(event) => event?,
-                Err(_) => return Ok(()),
-            },
-            _ => self.stream.next().await?,
-        };
-        if event.event == HeartbeatBody::EVENT {
-            let heartbeat = serde_json::from_str(&event.data)
-                .map_err(|error| Cause::InvalidResponse(error.to_string()))?;
-            self.lag.record(heartbeat, Instant::now());
-        } else if let Some(message) = watch_message(self.stream.client().mode(), &event)? {
-            self.receive(message);
+/// Opening streams.
+impl Watch {
+    /// Asks one server to open the stream. Fails only if trying further servers cannot help.
+    async fn open(&mut self) -> Result<(), WatchError> {
+        let request = self.request();
+        if let Err(cause) = self.stream.open(request).await {
+            return self.on_open_failed(cause);
         }
+        self.streams += 1;
+        self.lag.begin_stream();
         Ok(())
-    }
-
-    fn report_lag(&mut self) {
-        // A watch that is reading the state is already known not to be current.
-        if self.pages.is_none()
-            && let Some(is_behind) = self.lag.update(Instant::now())
-        {
-            self.ready.push_back(if is_behind {
-                WatchUpdate::Behind
-            } else {
-                WatchUpdate::CaughtUp
-            });
-        }
     }
 
     fn request(&self) -> PreparedRequest {
@@ -300,154 +293,16 @@ impl Watch {
         let initial = self.pages.is_some();
         let from = if initial { WatchFrom::Now } else { self.from.clone() };
         let watch = WatchRequest { filter: self.filter.clone(), from, initial };
+
         let client = self.stream.client();
         let mut request = request::watch(client.mode(), &watch, client.options().timeout);
         request.headers.push((HeaderName::from_static(header::HEARTBEATS), true.to_string()));
         request
     }
 
-    fn receive(&mut self, WatchMessage { event, position }: WatchMessage) {
-        self.stream.end_interruption();
-        if !matches!(event, WatchEvent::Stalled | WatchEvent::Overflow) {
-            self.stream.prefer_server();
-        }
-        if let Some(position) = position {
-            self.from = WatchFrom::Resume(position);
-        }
-        match event {
-            WatchEvent::State(mut entries) => {
-                entries.iter_mut().for_each(|entry| self.trim(entry));
-                if let Some(pages) = &mut self.pages {
-                    pages.push(entries);
-                }
-            }
-            WatchEvent::Synced => {
-                self.stream.reset_backoff();
-                self.is_stalled = false;
-                self.take_state();
-            }
-            WatchEvent::Change(changes) => {
-                self.stream.reset_backoff();
-                let mut set = Arc::unwrap_or_clone(changes);
-                for change in &mut set.changes {
-                    if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change
-                    {
-                        self.trim(entry);
-                    }
-                }
-                if let Some(view) = &mut self.view {
-                    set.changes = set
-                        .changes
-                        .into_iter()
-                        .filter_map(|it| view.apply(it, self.is_unsure))
-                        .collect();
-                }
-                if !set.changes.is_empty() {
-                    self.ready.push_back(WatchUpdate::Change(set));
-                }
-            }
-            WatchEvent::Unsure => {
-                self.stream.start_search(SEARCH_PAUSE);
-                if !std::mem::replace(&mut self.is_unsure, true) {
-                    self.ready.push_back(WatchUpdate::Unsure);
-                }
-            }
-            WatchEvent::Sure => {
-                self.stream.stop_search();
-                if std::mem::take(&mut self.is_unsure) {
-                    self.ready.push_back(WatchUpdate::Sure);
-                }
-                // Wait until the state is complete, because this server may have entries that the
-                // previous server lacked.
-                if let (Some(view), None) = (&mut self.view, &self.pages) {
-                    let gone = view.release();
-                    self.push_changes(gone);
-                }
-            }
-            WatchEvent::Progress { quorum } => {
-                self.is_stalled = quorum == Some(false);
-                if !self.is_stalled {
-                    self.stream.reset_backoff();
-                }
-                self.ready.push_back(WatchUpdate::Progress { quorum });
-            }
-            WatchEvent::Stalled => {
-                self.is_stalled = true;
-                self.ready.push_back(WatchUpdate::Stalled);
-                // Perhaps only this server is cut off.
-                if self.stream.client().servers().count() > 1 {
-                    self.change_server();
-                }
-            }
-            WatchEvent::Resync => self.resync(),
-            // The reader was too slow, but the history may still have what it missed.
-            WatchEvent::Overflow => self.change_server(),
-        }
-    }
-
-    fn trim(&self, entry: &mut Entry) {
-        if !self.keeps_name_metas && matches!(entry.holder, Holder::Owner(..)) {
-            entry.meta = Meta::empty();
-        }
-    }
-
-    /// Handles a complete state. The first state is queued as it is, and later states as
-    /// differences.
-    fn take_state(&mut self) {
-        let Some(pages) = self.pages.take() else { return };
-        match &mut self.view {
-            None => {
-                self.view = Some(WatchView::new(pages.iter().flatten().cloned()));
-                self.ready.extend(pages.into_iter().map(WatchUpdate::State));
-            }
-            Some(view) => {
-                let mut changes = view.compare(pages.into_iter().flatten());
-                if !self.is_unsure {
-                    changes.extend(view.release());
-                }
-                self.push_changes(changes);
-            }
-        }
-        self.ready.push_back(WatchUpdate::Synced);
-    }
-
-    /// Queues changes that the watch has derived itself, at the current position.
-    fn push_changes(&mut self, changes: Vec<Change>) {
-        let revision = match &self.from {
-            WatchFrom::After(position) | WatchFrom::Resume(position) => Some(&position.revision),
-            WatchFrom::Now => changes.first().and_then(Change::entry).map(|entry| &entry.revision),
-        };
-        if !changes.is_empty()
-            && let Some(revision) = revision.cloned()
-        {
-            self.ready.push_back(WatchUpdate::Change(ChangeSet { revision, changes }));
-        }
-    }
-
-    /// Reads the state again if it was asked for, and otherwise reports that changes were missed.
-    fn resync(&mut self) {
-        if self.with_state {
-            if self.pages.replace(Vec::new()).is_none() {
-                self.ready.push_back(WatchUpdate::Reloading);
-            }
-            self.stream.close();
-        } else {
-            self.ready.push_back(WatchUpdate::Resync);
-        }
-    }
-
-    fn change_server(&mut self) {
-        self.stream.change_server();
-        // In `ap`, the next server would only respond with a resync. Without a position, changes
-        // may be missed until the next server responds.
-        let needs_state =
-            self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
-        if needs_state || self.from == WatchFrom::Now {
-            self.resync();
-        }
-    }
-
-    fn open_failed(&mut self, cause: Cause) -> Result<(), WatchError> {
+    fn on_open_failed(&mut self, cause: Cause) -> Result<(), WatchError> {
+        // The history no longer has the position. That is an error only if the caller has demanded
+        // this position with `Watch::after`.
         if let Cause::Rejected { code: Code::RevisionCompacted, .. } = &cause {
             match &self.from {
                 WatchFrom::After(after) => {
@@ -461,15 +316,220 @@ impl Watch {
                 WatchFrom::Now => {}
             }
         }
+
         self.stream.check_rejection(&cause).map_err(WatchError::Rejected)?;
         self.stream.change_server();
         self.report_interruption(cause);
         Ok(())
     }
 
+    /// Leaves a server at which the stream was open.
+    fn change_server(&mut self) {
+        self.stream.change_server();
+
+        // In `ap`, the next server would only respond with a resync. Without a position, changes
+        // may be missed until the next server responds.
+        let needs_state =
+            self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
+        if needs_state || self.from == WatchFrom::Now {
+            self.resync();
+        }
+    }
+
+    /// Reads the state again if it was asked for, and otherwise reports that changes were missed.
+    fn resync(&mut self) {
+        if !self.with_state {
+            self.ready.push_back(WatchUpdate::Resync);
+            return;
+        }
+
+        if self.pages.is_none() {
+            self.ready.push_back(WatchUpdate::Reloading);
+        }
+        self.pages = Some(Vec::new());
+        self.stream.close();
+    }
+
     fn report_interruption(&mut self, cause: Cause) {
-        if self.stream.report_interruption() {
+        if self.stream.take_interruption() {
             self.ready.push_back(WatchUpdate::Interrupted(cause));
         }
+    }
+}
+
+/// Handling events.
+impl Watch {
+    /// Handles the next event. Returns without one when the watch falls behind.
+    async fn read_event(&mut self) -> Result<(), Cause> {
+        let event = match self.lag.deadline() {
+            Some(deadline) if self.pages.is_none() => {
+                let Ok(event) = timeout_at(deadline, self.stream.next()).await else {
+                    return Ok(());
+                };
+                event?
+            }
+            _ => self.stream.next().await?,
+        };
+
+        if event.event == HeartbeatBody::EVENT {
+            let heartbeat = serde_json::from_str(&event.data)
+                .map_err(|error| Cause::InvalidResponse(error.to_string()))?;
+            self.lag.record(heartbeat, Instant::now());
+        } else if let Some(message) = watch_message(self.stream.client().mode(), &event)? {
+            self.receive(message);
+        }
+        Ok(())
+    }
+
+    fn report_lag(&mut self) {
+        // A watch that is reading the state is already known not to be current.
+        if self.pages.is_some() {
+            return;
+        }
+        if let Some(is_behind) = self.lag.update(Instant::now()) {
+            let update = if is_behind { WatchUpdate::Behind } else { WatchUpdate::CaughtUp };
+            self.ready.push_back(update);
+        }
+    }
+
+    fn receive(&mut self, WatchMessage { event, position }: WatchMessage) {
+        // The client's other requests follow the watch, unless it is about to leave this server.
+        self.stream.end_interruption();
+        if !matches!(event, WatchEvent::Stalled | WatchEvent::Overflow) {
+            self.stream.prefer_server();
+        }
+
+        if let Some(position) = position {
+            self.from = WatchFrom::Resume(position);
+        }
+
+        match event {
+            WatchEvent::State(entries) => self.on_page(entries),
+            WatchEvent::Synced => self.on_synced(),
+            WatchEvent::Change(set) => self.on_change(Arc::unwrap_or_clone(set)),
+            WatchEvent::Unsure => self.on_unsure(),
+            WatchEvent::Sure => self.on_sure(),
+            WatchEvent::Progress { quorum } => self.on_progress(quorum),
+            WatchEvent::Stalled => self.on_stalled(),
+            WatchEvent::Resync => self.resync(),
+            // The reader was too slow, but the history may still have what it missed.
+            WatchEvent::Overflow => self.change_server(),
+        }
+    }
+
+    fn on_page(&mut self, mut entries: Vec<Entry>) {
+        for entry in &mut entries {
+            self.discard_unwanted_meta(entry);
+        }
+        if let Some(pages) = &mut self.pages {
+            pages.push(entries);
+        }
+    }
+
+    /// Handles a complete state. The first state is queued as it is, and later states as
+    /// differences.
+    fn on_synced(&mut self) {
+        self.stream.reset_backoff();
+        self.is_stalled = false;
+
+        let Some(pages) = self.pages.take() else { return };
+        debug_assert!(self.with_state, "a watch without the state has collected pages");
+        match &mut self.view {
+            None => {
+                self.view = Some(WatchView::new(pages.iter().flatten().cloned()));
+                self.ready.extend(pages.into_iter().map(WatchUpdate::State));
+            }
+            Some(view) => {
+                // Only a sure server proves that an absent entry was deleted.
+                let mut changes = view.compare(pages.into_iter().flatten());
+                if !self.is_unsure {
+                    changes.extend(view.release());
+                }
+                self.push_derived_changes(changes);
+            }
+        }
+        self.ready.push_back(WatchUpdate::Synced);
+    }
+
+    fn on_change(&mut self, mut set: ChangeSet) {
+        self.stream.reset_backoff();
+        for change in &mut set.changes {
+            if let Change::Registered { entry, .. } | Change::Updated { entry, .. } = change {
+                self.discard_unwanted_meta(entry);
+            }
+        }
+
+        // The view drops the changes that the caller knows already, and holds back doubtful ones.
+        if let Some(view) = &mut self.view {
+            let received = set.changes.into_iter();
+            set.changes =
+                received.filter_map(|change| view.apply(change, self.is_unsure)).collect();
+        }
+        if !set.changes.is_empty() {
+            self.ready.push_back(WatchUpdate::Change(set));
+        }
+    }
+
+    fn on_unsure(&mut self) {
+        self.stream.start_search(SEARCH_PAUSE);
+        if !self.is_unsure {
+            self.is_unsure = true;
+            self.ready.push_back(WatchUpdate::Unsure);
+        }
+    }
+
+    fn on_sure(&mut self) {
+        self.stream.stop_search();
+        if self.is_unsure {
+            self.is_unsure = false;
+            self.ready.push_back(WatchUpdate::Sure);
+        }
+
+        // The deletions that were held back are now certain. But wait until the state is complete,
+        // because this server may have entries that the previous server lacked.
+        if self.pages.is_none()
+            && let Some(view) = &mut self.view
+        {
+            let deletions = view.release();
+            self.push_derived_changes(deletions);
+        }
+    }
+
+    fn on_progress(&mut self, quorum: Option<bool>) {
+        self.is_stalled = quorum == Some(false);
+        if !self.is_stalled {
+            self.stream.reset_backoff();
+        }
+        self.ready.push_back(WatchUpdate::Progress { quorum });
+    }
+
+    fn on_stalled(&mut self) {
+        self.is_stalled = true;
+        self.ready.push_back(WatchUpdate::Stalled);
+
+        // Perhaps only this server is partitioned from the leader.
+        if self.stream.client().servers().count() > 1 {
+            self.change_server();
+        }
+    }
+
+    fn discard_unwanted_meta(&self, entry: &mut Entry) {
+        if !self.keeps_name_metas && matches!(entry.holder, Holder::Owner(..)) {
+            entry.meta = Meta::empty();
+        }
+    }
+
+    /// Queues changes that the watch has derived itself, at the current position. Without a
+    /// position, they get the revision of the first changed entry.
+    fn push_derived_changes(&mut self, changes: Vec<Change>) {
+        let Some(first) = changes.first() else { return };
+        let revision = match &self.from {
+            WatchFrom::After(position) | WatchFrom::Resume(position) => position.revision.clone(),
+            WatchFrom::Now => {
+                let Some(entry) = first.entry() else { return };
+                entry.revision.clone()
+            }
+        };
+        self.ready.push_back(WatchUpdate::Change(ChangeSet { revision, changes }));
     }
 }
