@@ -1,4 +1,8 @@
 //! Shared configuration: the metadata of a name, which is updated with compare-and-set.
+//!
+//! The name has no lease, so the value outlives its writers. An update reads the entry, and writes
+//! the new value on the condition that the entry has not changed since. If another writer was
+//! faster, the update starts again after a random pause, so that no update is lost.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -11,13 +15,13 @@ use tokio::time::{Instant, sleep};
 use super::error::{RecipeError, require_cp};
 use super::random;
 use crate::client::Client;
-use crate::entries::{IntoIdent, ident};
+use crate::entries::{IntoIdent, RegisterRequest, ident};
 use crate::error::Error;
 use crate::watches::local_copy::LocalCopy;
 
 /// The time after which an update begins no further attempt.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The bounds of the maximum backoff after a conflict, which doubles with each conflict.
+/// The bounds of the longest pause after a conflict, which doubles with each conflict.
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 250;
 
@@ -74,41 +78,53 @@ impl<T: DeserializeOwned> SharedConfig<T> {
         T: Serialize,
     {
         require_cp(&self.client, "compare-and-set")?;
-        let Self { client, name, .. } = self;
+
         let deadline = Instant::now() + UPDATE_TIMEOUT;
         let mut backoff_ms = BACKOFF_MS_MIN;
         while Instant::now() < deadline {
-            let current = client.whereis(name).await?;
-            let request = match &current {
-                None => client.register(name, "config").only_if_absent(),
-                Some(entry) if entry.lease.is_some() => {
-                    return Err(RecipeError::Leased { name: name.clone() });
-                }
-                Some(entry) => client
-                    .register(name, entry.holder_text())
-                    .only_if_unchanged(entry.revision.clone()),
-            };
-            let value = change(decode(name, current.as_ref())?);
+            let current = self.client.whereis(&self.name).await?;
+            let request = self.write_unless_changed(current.as_ref())?;
+
+            let value = change(decode(&self.name, current.as_ref())?);
             let meta = Meta::encode(&value)
-                .map_err(|source| RecipeError::Json { name: name.clone(), source })?;
+                .map_err(|source| RecipeError::Json { name: self.name.clone(), source })?;
+
             match request.meta(meta).send().await {
                 Ok(_) => return Ok(value),
-                // The client never resends a conditional write whose outcome is unknown, so the
-                // conflict cannot be with this update's own write.
-                Err(Error::Rejected(_)) => {
-                    sleep(Duration::from_millis(random(client) % backoff_ms)).await
-                }
+                // Another writer was faster. The client never resends a conditional write whose
+                // outcome is unknown, so the conflict cannot be with this update's own write.
+                Err(Error::Rejected(_)) => {}
                 Err(error) => return Err(error.into()),
             }
+
+            sleep(Duration::from_millis(random(&self.client) % backoff_ms)).await;
             backoff_ms = BACKOFF_MS_MAX.min(2 * backoff_ms);
         }
-        Err(RecipeError::Contended { name: name.clone() })
+        Err(RecipeError::Contended { name: self.name.clone() })
+    }
+
+    /// Prepares a write that succeeds only if the name's entry is still `current`.
+    fn write_unless_changed(
+        &self,
+        current: Option<&Entry>,
+    ) -> Result<RegisterRequest<'_>, RecipeError> {
+        let Some(entry) = current else {
+            return Ok(self.client.register(&self.name, "config").only_if_absent());
+        };
+
+        // A name with a lease belongs to a running process, and is not a configuration.
+        if entry.lease.is_some() {
+            return Err(RecipeError::Leased { name: self.name.clone() });
+        }
+
+        let request = self.client.register(&self.name, entry.holder_text());
+        Ok(request.only_if_unchanged(entry.revision.clone()))
     }
 
     /// Starts to keep a local copy. Waits for the first value, even through an outage.
     pub async fn watch(&self) -> Result<ConfigCopy<T>, RecipeError> {
-        let mut copy =
-            self.client.local_copy(Filter { names: vec![self.name.clone()], ..Filter::default() });
+        let filter = Filter { names: vec![self.name.clone()], ..Filter::default() };
+        let mut copy = self.client.local_copy(filter);
         copy.changed().await?;
         Ok(ConfigCopy { name: self.name.clone(), copy, value: PhantomData })
     }
@@ -134,6 +150,9 @@ fn decode<T: DeserializeOwned>(
     name: &Name,
     entry: Option<&Entry>,
 ) -> Result<Option<T>, RecipeError> {
-    let value = entry.map(|entry| entry.meta.decode()).transpose();
-    value.map_err(|source| RecipeError::Json { name: name.clone(), source })
+    let Some(entry) = entry else { return Ok(None) };
+    match entry.meta.decode() {
+        Ok(value) => Ok(Some(value)),
+        Err(source) => Err(RecipeError::Json { name: name.clone(), source }),
+    }
 }

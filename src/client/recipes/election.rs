@@ -1,4 +1,10 @@
 //! Leader election: many candidates compete for a name, and one of them holds it.
+//!
+//! A candidate creates a lease, and tries to register the name under it. If the name is taken, the
+//! candidate watches it until it looks free, and tries again. Only the registration decides who
+//! wins, so in `cp` a stale watch can delay a candidate, but cannot produce two leaders.
+//!
+//! The winner gets a [`HeldEntry`], whose deadline is that of its lease.
 
 use std::future::pending;
 use std::time::Duration;
@@ -14,13 +20,14 @@ use crate::error::Error;
 use crate::event::LeaseLoss;
 use crate::leases::bindings::{EntryStatus, NameLoss};
 use crate::leases::lease::{BoundEntry, Lease};
-use crate::watches::watch::{WatchError, WatchUpdate};
+use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
-/// `cp`: how long a candidate waits on a watch before it tries to register again, in case the
+/// `cp`: the time that a candidate waits on a watch before it tries to register again, in case the
 /// watch's server is lagging.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// `ap`: how long a candidate waits before claiming a name that is missing on an unsure server.
-/// After a restart of all servers, a live holder registers again within this time.
+/// `ap`: the time that a candidate waits before claiming a name that is missing on an unsure server
+/// (one that may lack live entries). After a restart of all servers, a live holder registers again
+/// within this time.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay when the watch shows the name as free although another server has just reported it as
 /// taken.
@@ -70,7 +77,7 @@ pub struct HeldEntry {
     bound: BoundEntry,
 }
 
-/// Why a held name can no longer be relied on.
+/// The reason why a held name can no longer be relied on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeldEntryLoss {
@@ -123,7 +130,7 @@ impl Election {
     /// Tries to acquire the name without waiting. Fails with [`Rejection::NameTaken`] if it is
     /// taken.
     pub async fn try_now(&self) -> Result<HeldEntry, Error> {
-        HeldEntry::acquire(self.lease().await?, self.action()?).await
+        HeldEntry::acquire(self.create_lease().await?, self.action()?).await
     }
 
     /// Waits until this candidate holds the name, even through an outage. Fails only on errors that
@@ -139,50 +146,55 @@ impl Election {
         mut on_wait: impl FnMut(&Error),
     ) -> Result<HeldEntry, Error> {
         loop {
-            match self.lease().await {
-                // If there is no grant, the lease was lost, and the campaign restarts with a new
-                // lease.
-                Ok(mut lease) => {
-                    // A candidate that is cancelled must not leave a grant behind for a whole TTL.
-                    lease.revokes_on_drop = true;
-                    if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
-                        lease.revokes_on_drop = false;
-                        return Ok(HeldEntry { lease, bound });
-                    }
+            let mut lease = match self.create_lease().await {
+                Ok(lease) => lease,
+                Err(error) => {
+                    self.pause_or_fail(error, &mut on_wait).await?;
+                    continue;
                 }
-                Err(error) => pause_after(&self.client, error, &mut on_wait).await?,
+            };
+
+            // A candidate that is cancelled must not leave a grant behind for a whole TTL. So until
+            // it has won, dropping the lease revokes it.
+            lease.revokes_on_drop = true;
+            if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
+                lease.revokes_on_drop = false;
+                return Ok(HeldEntry { lease, bound });
             }
         }
     }
 
+    /// Tries to register the name until that succeeds. Returns `None` if the lease is lost first.
     async fn campaign_with(
         &self,
         lease: &Lease,
         on_wait: &mut impl FnMut(&Error),
     ) -> Result<Option<BoundEntry>, Error> {
         while lease.is_held() {
-            match lease.bind(self.action()?).await {
+            let error = match lease.bind(self.action()?).await {
                 Ok(bound) => return Ok(Some(bound)),
-                Err(error) => match error.rejection() {
-                    Some(Rejection::NameTaken { .. }) => {
-                        on_wait(&error);
-                        tokio::select! {
-                            waited = self.wait_until_free(lease) => waited?,
-                            _ = lease.lost() => {}
-                        }
+                Err(error) => error,
+            };
+
+            match error.rejection() {
+                Some(Rejection::NameTaken { .. }) => {
+                    on_wait(&error);
+                    tokio::select! {
+                        waited = self.wait_until_free(lease) => waited?,
+                        _ = lease.lost() => {}
                     }
-                    Some(Rejection::LeaseExpired | Rejection::LeaseUnknown) => return Ok(None),
-                    // The name changed while it was being handed over from a former lease. Try
-                    // again.
-                    Some(Rejection::TokenStale { .. }) => {}
-                    _ => pause_after(&self.client, error, on_wait).await?,
-                },
+                }
+                Some(Rejection::LeaseExpired | Rejection::LeaseUnknown) => return Ok(None),
+                // The name changed while it was being handed over from an earlier lease of this
+                // candidate. Try again.
+                Some(Rejection::TokenStale { .. }) => {}
+                _ => self.pause_or_fail(error, on_wait).await?,
             }
         }
         Ok(None)
     }
 
-    async fn lease(&self) -> Result<Lease, Error> {
+    async fn create_lease(&self) -> Result<Lease, Error> {
         if self.is_single_grant {
             self.client.single_lease(self.ttl).await
         } else {
@@ -194,51 +206,89 @@ impl Election {
         self.client.register(&self.name, &self.owner).meta(&self.meta).action()
     }
 
-    /// Waits until the name may be free for this lease. The watch starts with the current state,
-    /// because in `ap` it could not resume from the revision of the rejection.
+    /// Waits until the name may be free for this lease, so that another attempt is worthwhile.
     async fn wait_until_free(&self, lease: &Lease) -> Result<(), Error> {
-        let mut watch = self
-            .client
-            .watch(Filter { names: vec![self.name.clone()], ..Filter::default() })
-            .with_state();
-        // `ap` has no such timeout, because it could expire while all servers restart, and this
-        // candidate would then take the name from a live holder.
-        let timeout = (self.client.mode() == Mode::Cp).then(|| Instant::now() + WATCH_TIMEOUT);
-        let mut absent_since = None;
+        // Start with the state, because in `ap` a watch could not resume from the revision of the
+        // rejection.
+        let filter = Filter { names: vec![self.name.clone()], ..Filter::default() };
+        let mut watch = self.client.watch(filter).with_state();
+
+        // The time at which to try again even if the watch still shows an owner. `ap` has no fixed
+        // timeout, because it could expire while all servers restart, and this candidate would then
+        // take the name from a live holder.
+        let is_ap = self.client.mode() == Mode::Ap;
+        let mut retry_at = if is_ap { None } else { Some(Instant::now() + WATCH_TIMEOUT) };
         let mut was_taken = false;
         loop {
-            let until = timeout.or(absent_since.map(|since| since + RETURN_TIMEOUT));
             let update = tokio::select! {
                 update = watch.next_with_warnings() => update,
-                () = sleep_until_some(until) => return Ok(()),
+                () = sleep_until_some(retry_at) => return Ok(()),
             };
-            // A registration whose response was lost can still win the name. This candidate keeps
-            // that grant alive, so it would wait for itself forever (protocol H2).
-            let is_own = |entry: &Entry| {
-                entry.lease == Some(lease.id())
-                    && matches!(&entry.holder, Holder::Owner(_, owner) if *owner == self.owner)
-            };
-            let is_taken = !watch.entries().all(is_own);
-            match update {
-                Ok(WatchUpdate::Synced | WatchUpdate::Change(_)) if !is_taken => break,
-                Ok(WatchUpdate::Interrupted(_)) => absent_since = None,
-                Ok(WatchUpdate::Behind | WatchUpdate::CaughtUp | WatchUpdate::Reloading) => {}
-                Ok(_) => {
-                    absent_since =
-                        watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now))
-                }
+            let update = match update {
+                Ok(update) => update,
                 Err(WatchError::Rejected(causes)) => return Err(Error::NoResponse(causes)),
                 Err(WatchError::Compacted { .. }) => break,
+            };
+
+            // A registration whose response was lost can still win the name. This candidate keeps
+            // that grant alive, so it would wait for itself forever (protocol H2).
+            let is_taken = watch.entries().any(|entry| !self.is_own(entry, lease));
+            if !is_taken && matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_)) {
+                break;
             }
             was_taken |= is_taken;
+
+            if is_ap {
+                retry_at = return_deadline(retry_at, &update, &watch);
+            }
         }
+
+        // The watch's server disagrees with the one that rejected the name. Avoid a busy loop.
         if !was_taken {
             sleep(DISAGREEMENT_PAUSE).await;
         }
         Ok(())
     }
+
+    fn is_own(&self, entry: &Entry, lease: &Lease) -> bool {
+        entry.lease == Some(lease.id())
+            && matches!(&entry.holder, Holder::Owner(_, owner) if *owner == self.owner)
+    }
+
+    /// Pauses before the next attempt, or returns an error that waiting cannot fix.
+    async fn pause_or_fail(
+        &self,
+        error: Error,
+        on_wait: &mut impl FnMut(&Error),
+    ) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+        on_wait(&error);
+        sleep(RETRY_PAUSE.mul_f64(self.client.env().jitter(0.5..1.5))).await;
+        Ok(())
+    }
 }
 
+/// `ap`: returns the time by which a live holder must have registered again, while an unsure server
+/// lacks the name. `previous` is the result for the previous update.
+fn return_deadline(
+    previous: Option<Instant>,
+    update: &WatchUpdate,
+    watch: &Watch,
+) -> Option<Instant> {
+    match update {
+        // The holder may not be able to reach a server either, so its time starts again.
+        WatchUpdate::Interrupted(_) => None,
+        // These updates say nothing about the name.
+        WatchUpdate::Behind | WatchUpdate::CaughtUp | WatchUpdate::Reloading => previous,
+        // The watch still shows the owner, but only because its server is unsure.
+        _ if watch.is_holding_back() => Some(previous.unwrap_or(Instant::now() + RETURN_TIMEOUT)),
+        _ => None,
+    }
+}
+
+/// Sleeps until an instant, or forever if there is none.
 async fn sleep_until_some(until: Option<Instant>) {
     match until {
         Some(until) => sleep_until(until).await,
@@ -246,22 +296,9 @@ async fn sleep_until_some(until: Option<Instant>) {
     }
 }
 
-/// Pauses before the next try, or returns an error that waiting cannot fix.
-async fn pause_after(
-    client: &Client,
-    error: Error,
-    on_wait: &mut impl FnMut(&Error),
-) -> Result<(), Error> {
-    if !error.is_transient() {
-        return Err(error);
-    }
-    on_wait(&error);
-    sleep(RETRY_PAUSE.mul_f64(client.env().jitter(0.5..1.5))).await;
-    Ok(())
-}
-
 impl HeldEntry {
-    pub(crate) async fn acquire(lease: Lease, action: Action) -> Result<Self, Error> {
+    /// Binds an entry to a new lease. A failure or cancellation revokes the lease.
+    pub(super) async fn acquire(lease: Lease, action: Action) -> Result<Self, Error> {
         let (lease, bound) = lease.bind_first(action).await?;
         Ok(Self { lease, bound })
     }

@@ -5,7 +5,7 @@ use quorate_api::{IdentError, Mode, Name, Rejection};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Why a semaphore, a pool of shards or a shared configuration has failed.
+/// The reason why a semaphore, a pool of shards or a shared configuration has failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -49,6 +49,7 @@ impl From<IdentError> for RecipeError {
     }
 }
 
+/// Fails in `ap`. `what` names the feature in the error message.
 pub(super) fn require_cp(client: &Client, what: &'static str) -> Result<(), RecipeError> {
     match client.mode() {
         Mode::Cp => Ok(()),

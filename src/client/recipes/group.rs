@@ -1,4 +1,8 @@
 //! A group, and a membership that lasts as long as its process.
+//!
+//! Each membership has a lease of its own, which rejoins whenever the member disappears. This file
+//! adds a background task for the writes that the program does not wait for: changes of the
+//! metadata, and in `ap` a first join while no server is available.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -54,7 +58,9 @@ pub struct Group {
 #[must_use = "a dropped membership is no longer kept alive"]
 pub struct HeldMembership {
     publisher: Arc<MemberPublisher>,
+    /// The newest metadata, which the task publishes.
     meta: watch::Sender<Meta>,
+    /// The task that runs the publisher. Dropping the set cancels the task.
     task: JoinSet<()>,
 }
 
@@ -65,7 +71,21 @@ struct MemberPublisher {
     group: Group,
     member: Member,
     ttl: Duration,
-    joined: OnceLock<(Lease, Entry)>,
+    joined: OnceLock<FirstJoin>,
+}
+
+/// The result of a member's first successful join.
+#[derive(Debug)]
+struct FirstJoin {
+    lease: Lease,
+    entry: Entry,
+}
+
+/// The reaction to a first join that no server can apply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnOutage {
+    Fail,
+    JoinLater,
 }
 
 impl Group {
@@ -86,7 +106,11 @@ impl Group {
         meta: impl IntoIdent<Meta>,
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
-        self.start(ident(member)?, ident(meta)?, ttl, self.client.mode() == Mode::Ap).await
+        let on_outage = match self.client.mode() {
+            Mode::Cp => OnOutage::Fail,
+            Mode::Ap => OnOutage::JoinLater,
+        };
+        self.start(ident(member)?, ident(meta)?, ttl, on_outage).await
     }
 
     /// Joins like [`Group::join`], but fails in both modes if no server can apply the request.
@@ -96,7 +120,7 @@ impl Group {
         meta: impl IntoIdent<Meta>,
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
-        self.start(ident(member)?, ident(meta)?, ttl, false).await
+        self.start(ident(member)?, ident(meta)?, ttl, OnOutage::Fail).await
     }
 
     /// Joins with a membership that is never restored, so that its fencing token never changes. It
@@ -108,24 +132,31 @@ impl Group {
         ttl: Duration,
     ) -> Result<HeldEntry, Error> {
         let join = self.client.join(&self.group, member).meta(meta).action()?;
-        HeldEntry::acquire(self.client.single_lease(ttl).await?.without_rejoins(), join).await
+        let lease = self.client.single_lease(ttl).await?.without_rejoins();
+        HeldEntry::acquire(lease, join).await
     }
 
+    /// Tries to join once, and starts the background task.
     async fn start(
         &self,
         member: Member,
         meta: Meta,
         ttl: Duration,
-        may_join_later: bool,
+        on_outage: OnOutage,
     ) -> Result<HeldMembership, Error> {
         let publisher =
             Arc::new(MemberPublisher { group: self.clone(), member, ttl, joined: OnceLock::new() });
         let (sender, mut metas) = watch::channel(meta.clone());
+
         match publisher.publish(meta).await {
             Ok(()) => {}
-            Err(error) if may_join_later && error.is_transient() => metas.mark_changed(),
+            // Metadata that is marked as changed makes the task publish it, and thereby join.
+            Err(error) if on_outage == OnOutage::JoinLater && error.is_transient() => {
+                metas.mark_changed()
+            }
             Err(error) => return Err(error),
         }
+
         let mut task = JoinSet::new();
         task.spawn(publisher.clone().run(metas));
         Ok(HeldMembership { publisher, meta: sender, task })
@@ -156,14 +187,17 @@ impl MemberPublisher {
     /// Publishes the newest metadata whenever it has changed, and retries until that succeeds.
     async fn run(self: Arc<Self>, mut metas: watch::Receiver<Meta>) {
         let client = &self.group.client;
-        let mut reported = None;
+        let mut was_transient = None;
         while metas.changed().await.is_ok() {
             let meta = metas.borrow_and_update().clone();
             let Err(error) = self.publish(meta).await else {
-                reported = None;
+                was_transient = None;
                 continue;
             };
-            if reported.replace(error.is_transient()) != Some(error.is_transient()) {
+
+            // Report the first failure, and each change between an outage and a rejection.
+            if was_transient != Some(error.is_transient()) {
+                was_transient = Some(error.is_transient());
                 tracing::warn!(
                     group = %self.group.group,
                     member = %self.member,
@@ -172,20 +206,27 @@ impl MemberPublisher {
                 );
                 client.servers().events().report(ClientEvent::JoinDelayed(error));
             }
+
+            // The retry uses the metadata that is the newest by then.
             sleep(RETRY_PAUSE.mul_f64(client.env().jitter(0.5..1.5))).await;
             metas.mark_changed();
         }
     }
 
+    /// Joins with this metadata. Until the first success, each attempt creates a new lease.
     async fn publish(&self, meta: Meta) -> Result<(), Error> {
         let Group { client, group } = &self.group;
         let join =
             Action::Join { group: group.clone(), member: self.member.clone(), meta, lease: None };
-        if let Some((lease, _)) = self.joined.get() {
-            return lease.bind(join).await.map(drop);
+        if let Some(joined) = self.joined.get() {
+            joined.lease.bind(join).await?;
+            return Ok(());
         }
-        let (lease, bound) = client.membership_lease(self.ttl).await?.bind_first(join).await?;
-        self.joined.set((lease, bound.granted.entry)).expect("only one attempt runs at a time");
+
+        let lease = client.membership_lease(self.ttl).await?;
+        let (lease, bound) = lease.bind_first(join).await?;
+        let joined = FirstJoin { lease, entry: bound.granted.entry };
+        self.joined.set(joined).expect("only one attempt runs at a time");
         Ok(())
     }
 }
@@ -193,12 +234,12 @@ impl MemberPublisher {
 impl HeldMembership {
     /// Returns the entry as it was when the member first joined, or `None` until then.
     pub fn entry(&self) -> Option<&Entry> {
-        self.publisher.joined.get().map(|(_, entry)| entry)
+        self.publisher.joined.get().map(|joined| &joined.entry)
     }
 
     /// Returns the id of the current lease, or `None` until the member has joined.
     pub fn lease_id(&self) -> Option<LeaseId> {
-        self.publisher.joined.get().map(|(lease, _)| lease.id())
+        self.publisher.joined.get().map(|joined| joined.lease.id())
     }
 
     /// Changes the member's metadata in the background. Of several changes in quick succession,
@@ -214,11 +255,12 @@ impl HeldMembership {
 
     /// Leaves the group immediately.
     pub async fn leave(mut self) -> Result<DeleteOutcome, Error> {
+        // Stop the task first, so that it cannot join again.
         self.task.shutdown().await;
         let publisher =
             Arc::into_inner(self.publisher).expect("the task had the only other reference");
         match publisher.joined.into_inner() {
-            Some((lease, _)) => lease.close().await,
+            Some(joined) => joined.lease.close().await,
             None => Ok(DeleteOutcome::Before),
         }
     }

@@ -8,12 +8,12 @@
 //! - [`shards`]: names that are divided among a pool of workers
 //! - [`error`]: the errors of the last three
 
-pub mod config;
-pub mod election;
-pub mod error;
-pub mod group;
-pub mod semaphore;
-pub mod shards;
+pub(crate) mod config;
+pub(crate) mod election;
+pub(crate) mod error;
+pub(crate) mod group;
+pub(crate) mod semaphore;
+pub(crate) mod shards;
 
 use quorate_api::{Entry, Holder};
 

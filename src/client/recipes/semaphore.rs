@@ -1,4 +1,16 @@
 //! A fair semaphore: the first N members of a group hold its permits (protocol H5).
+//!
+//! A waiter takes a *place* in the queue by joining the group `NAME/waiters`, whose members are
+//! ordered by their fencing tokens. It watches the group until fewer than N members are ahead. A
+//! permit has the deadline of its place's lease, and a place that is lost is never restored.
+//!
+//! Each waiter brings its own limit, and N is the smallest limit among the waiter and those ahead.
+//! If A, B and C join with the limits 3, 1 and 3, then C waits for B as well. Otherwise B would
+//! work alongside C once A has left, although B allows only one holder.
+//!
+//! A *plain lock* is an [`Election`] for `NAME` itself, and ignores the queue. A holder with a
+//! limit of 1 also registers `NAME`, so that the two exclude each other. A holder with a greater
+//! limit cannot do that, and stops if somebody registers `NAME`.
 
 use std::future::pending;
 use std::pin::pin;
@@ -12,21 +24,21 @@ use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::election::{Election, HeldEntry, HeldEntryLoss};
 use super::error::{RecipeError, may_retry, require_cp};
+use super::group::Group;
 use super::{members_in_order, random};
 use crate::client::Client;
 use crate::entries::{IntoIdent, ident};
 use crate::error::Error;
-use crate::recipes::election::{Election, HeldEntry, HeldEntryLoss};
-use crate::recipes::group::Group;
 use crate::watches::local_copy::LocalCopy;
 
 /// The delay after a failed attempt to join the queue.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// How long a waiter that gives up waits for the registry to confirm that it has left the queue.
+/// The time that a waiter that gives up waits for the registry to confirm that it has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many waiters beyond the limit one `Semaphore` adds to the shared queue. Each waiter watches
-/// all the others, so hundreds of them would overload their process.
+/// Maximum number of waiters beyond the limit that one `Semaphore` adds to the queue. Each waiter
+/// watches all the others, so hundreds of them would overload their process.
 const EXTRA_WAITERS_MAX: usize = 16;
 
 /// A semaphore that serves its waiters in order. With a limit of 1 it is a fair lock.
@@ -43,6 +55,7 @@ pub struct Semaphore {
     queue: GroupName,
     limit: usize,
     ttl: Duration,
+    /// Limits the number of this process's tasks that wait in the registry's queue.
     local_queue: Arc<tokio::sync::Semaphore>,
 }
 
@@ -52,7 +65,7 @@ struct WaiterMeta {
     limit: usize,
 }
 
-/// Why a waiter does not have its permit yet.
+/// The reason why a waiter does not have its permit yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -76,13 +89,16 @@ pub enum WaitReason {
 #[derive(Debug)]
 #[must_use = "dropping a permit releases it"]
 pub struct Permit {
-    /// The entries that have to be held. The first of them has the fencing token.
+    /// The entries that have to be held: the name, the place, or both in this order. The first of
+    /// them has the fencing token, and the permit ends at the earliest of their deadlines.
     entries: Vec<HeldEntry>,
+    /// The loss that `conflict_watch` has detected, if any.
     conflict: Arc<SetOnce<PermitLoss>>,
+    /// The task that watches for a plain lock, if the limit is above 1. Dropping it cancels it.
     conflict_watch: JoinSet<()>,
 }
 
-/// Why a permit can no longer be relied on.
+/// The reason why a permit can no longer be relied on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -116,6 +132,7 @@ impl Semaphore {
         if limit == 0 {
             return Err(RecipeError::Zero { what: "the limit" });
         }
+
         let name: Name = ident(name)?;
         let owner = ident(owner)?;
         let places =
@@ -156,16 +173,23 @@ impl Semaphore {
     ///
     /// Fails like [`Semaphore::acquire`], and also if no server can apply a request.
     pub async fn try_acquire(&self) -> Result<Option<Permit>, RecipeError> {
+        // Give up at the first reason to wait.
         let has_to_wait = Notify::new();
         let mut last_reason = None;
         let on_wait = |reason| {
             last_reason = Some(reason);
             has_to_wait.notify_one();
         };
-        match (self.acquire_until(has_to_wait.notified(), on_wait).await?, last_reason) {
-            (None, Some(WaitReason::Failed(error))) if error.is_transient() => Err(error.into()),
-            (permit, _) => Ok(permit),
+        let permit = self.acquire_until(has_to_wait.notified(), on_wait).await?;
+
+        // An outage must not look as if all permits were taken.
+        if permit.is_none()
+            && let Some(WaitReason::Failed(error)) = last_reason
+            && error.is_transient()
+        {
+            return Err(error.into());
         }
+        Ok(permit)
     }
 
     /// Waits like [`Semaphore::acquire`], and calls `on_wait` with each reason to wait. If
@@ -176,6 +200,8 @@ impl Semaphore {
         mut on_wait: impl FnMut(WaitReason),
     ) -> Result<Option<Permit>, RecipeError> {
         let mut give_up = pin!(give_up);
+
+        // Wait inside this process while its other tasks fill its places in the queue.
         let _local_place = match self.local_queue.try_acquire() {
             Ok(place) => place,
             Err(_) => {
@@ -186,11 +212,15 @@ impl Semaphore {
                 }
             }
         };
+
+        // Each round takes a new place at the back. Dropping a place releases it.
         loop {
             let place = tokio::select! {
                 place = self.enqueue(&mut on_wait) => place?,
                 () = &mut give_up => return Ok(None),
             };
+
+            // The order matters: a lost place must not become a permit.
             let result = tokio::select! {
                 biased;
                 () = &mut give_up => Ok(None),
@@ -200,22 +230,26 @@ impl Semaphore {
                 }
                 permit = self.wait_for_turn(&place, &mut on_wait) => permit.map(Some),
             };
-            if let Ok(Some(mut permit)) = result {
-                permit.entries.push(place);
-                // The process may have been paused since its turn came.
-                if permit.is_held() {
-                    return Ok(Some(permit));
-                }
-            } else {
+
+            // After giving up or failing, leave now, because the process may be about to exit.
+            let Ok(Some(mut permit)) = result else {
                 let _ = timeout(LEAVE_TIMEOUT, place.resign()).await;
                 return result;
+            };
+
+            // The process may have been paused since its turn came, so check the deadline again.
+            permit.entries.push(place);
+            if permit.is_held() {
+                return Ok(Some(permit));
             }
         }
     }
 
+    /// Joins the queue, and retries through an outage.
     async fn enqueue(&self, on_wait: &mut impl FnMut(WaitReason)) -> Result<HeldEntry, Error> {
         let queue = Group::new(&self.client, &self.queue)?;
         loop {
+            // Use a new id each time, because an earlier attempt may have joined after all.
             let member = format!("{}/{:016x}", self.owner, random(&self.client));
             match queue.join_once(member, self.meta(), self.ttl).await {
                 Ok(place) => return Ok(place.release_on_drop()),
@@ -224,36 +258,6 @@ impl Semaphore {
             }
             sleep(RETRY_PAUSE).await;
         }
-    }
-
-    fn meta(&self) -> Meta {
-        Meta::encode(&WaiterMeta { limit: self.limit }).expect("it is a small object")
-    }
-
-    /// Returns why a waiter behind the members `ahead` has to wait, or `None` if it is its turn.
-    /// `name` is the registration of the semaphore's name.
-    fn reason_to_wait(
-        &self,
-        ahead: &[&Entry],
-        name: Option<&Entry>,
-    ) -> Result<Option<WaitReason>, RecipeError> {
-        let limits = ahead.iter().map(|member| limit_of(member).unwrap_or(1));
-        let limit = limits.fold(self.limit, usize::min);
-        if self.limit > 1
-            && let Some(name) = name
-            && limit_of(name) != Some(1)
-        {
-            let owner = name.holder_text().to_owned();
-            return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
-        }
-
-        Ok(match ahead.len() {
-            ahead if ahead >= self.limit => Some(WaitReason::Queued { ahead }),
-            ahead if ahead >= limit => Some(WaitReason::SmallerLimit { limit }),
-            // The name of a holder with a limit of 1 can outlast its place in the queue.
-            _ if self.limit > 1 && name.is_some() => Some(WaitReason::SmallerLimit { limit: 1 }),
-            _ => None,
-        })
     }
 
     /// Waits until it is the turn of `place`. The caller adds `place` to the returned permit.
@@ -268,31 +272,9 @@ impl Semaphore {
             ..Filter::default()
         };
         let mut copy = self.client.holders_copy(filter, self.ttl);
-        let mut reported = None;
-        loop {
-            let entries = tokio::select! {
-                entries = copy.changed() => entries?,
-                () = sleep(self.client.options().timeout), if reported.is_none() => {
-                    on_wait(WaitReason::WatchDelayed);
-                    continue;
-                }
-            };
-            // A copy that includes this waiter's join includes all earlier joins too.
-            let queue = members_in_order(&entries);
-            let Some(position) = queue.iter().position(|member| member.token == place.token())
-            else {
-                continue;
-            };
-            let Some(reason) = self.reason_to_wait(&queue[..position], registration(&entries))?
-            else {
-                break;
-            };
-            if reported.as_ref() != Some(&reason) {
-                reported = Some(reason.clone());
-                on_wait(reason);
-            }
-        }
+        self.wait_in_queue(&mut copy, place, on_wait).await?;
 
+        // A sole holder excludes a plain lock by taking the name itself.
         if self.limit == 1 {
             let election = Election::new(&self.client, &self.name, &self.owner)?
                 .ttl(self.ttl)
@@ -302,14 +284,91 @@ impl Semaphore {
                 .await?;
             return Ok(Permit::from(name));
         }
+
+        // Several holders cannot share the name, so each of them keeps watching it.
         let mut permit = Permit::of(Vec::new());
         permit.conflict_watch.spawn(detect_plain_lock(copy, permit.conflict.clone()));
         Ok(permit)
     }
+
+    /// Follows the queue until `place` has no reason to wait, and reports each new reason.
+    async fn wait_in_queue(
+        &self,
+        copy: &mut LocalCopy,
+        place: &HeldEntry,
+        on_wait: &mut impl FnMut(WaitReason),
+    ) -> Result<(), RecipeError> {
+        let mut reported = None;
+        loop {
+            let entries = tokio::select! {
+                entries = copy.changed() => entries?,
+                () = sleep(self.client.options().timeout), if reported.is_none() => {
+                    on_wait(WaitReason::WatchDelayed);
+                    continue;
+                }
+            };
+
+            // Only a copy that includes this waiter's join is known to include all earlier joins.
+            // A stale copy can then delay the permit, but cannot grant it too early.
+            let queue = members_in_order(&entries);
+            let position = queue.iter().position(|member| member.token == place.token());
+            let Some(position) = position else { continue };
+
+            let ahead = &queue[..position];
+            let Some(reason) = self.reason_to_wait(ahead, registration(&entries))? else {
+                return Ok(());
+            };
+            if reported.as_ref() != Some(&reason) {
+                reported = Some(reason.clone());
+                on_wait(reason);
+            }
+        }
+    }
+
+    /// Returns why a waiter behind the members `ahead` has to wait, or `None` if it is its turn.
+    /// `name` is the registration of the semaphore's name.
+    fn reason_to_wait(
+        &self,
+        ahead: &[&Entry],
+        name: Option<&Entry>,
+    ) -> Result<Option<WaitReason>, RecipeError> {
+        // A name without the metadata of a semaphore's sole holder is a plain lock.
+        if self.limit > 1
+            && let Some(name) = name
+            && limit_of(name) != Some(1)
+        {
+            let owner = name.holder_text().to_owned();
+            return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
+        }
+
+        if ahead.len() >= self.limit {
+            return Ok(Some(WaitReason::Queued { ahead: ahead.len() }));
+        }
+
+        // An invalid limit counts as the strictest one.
+        let smallest_limit = ahead.iter().map(|member| limit_of(member).unwrap_or(1)).min();
+        if let Some(limit) = smallest_limit
+            && ahead.len() >= limit
+        {
+            return Ok(Some(WaitReason::SmallerLimit { limit }));
+        }
+
+        // The name of a holder with a limit of 1 can outlast its place in the queue.
+        if self.limit > 1 && name.is_some() {
+            return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
+        }
+        Ok(None)
+    }
+
+    fn meta(&self) -> Meta {
+        Meta::encode(&WaiterMeta { limit: self.limit }).expect("it is a small object")
+    }
 }
 
+/// Returns the limit in an entry's metadata, if it has a valid one.
 fn limit_of(entry: &Entry) -> Option<usize> {
-    entry.meta.decode::<WaiterMeta>().ok().map(|meta| meta.limit).filter(|limit| *limit > 0)
+    let WaiterMeta { limit } = entry.meta.decode().ok()?;
+    if limit > 0 { Some(limit) } else { None }
 }
 
 /// Returns the registration of the semaphore's name, which is the only name that is watched.
@@ -373,6 +432,9 @@ impl Permit {
     /// Passes the permit on to the next waiter. If this fails, the client keeps trying.
     pub async fn release(self) -> Result<(), Error> {
         let results = join_all(self.entries.into_iter().map(HeldEntry::resign)).await;
-        results.into_iter().try_for_each(|result| result.map(drop))
+        for result in results {
+            result?;
+        }
+        Ok(())
     }
 }

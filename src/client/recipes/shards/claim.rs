@@ -1,9 +1,16 @@
-//! One shard of a worker: it is registered, its handler runs, and it is released.
+//! One shard of a worker, from its registration to its release (protocol H6).
+//!
+//! A *claim* registers the shard's name, waits until the worker's view of the pool confirms it,
+//! runs the program's *handler*, and releases the name. Two handlers of a shard must never overlap,
+//! so the name is released only after the handler's task has ended.
+//!
+//! Each claim has a lease of its own. With a shared lease, the next claim of the shard could get
+//! the same fencing token, and a delayed release would free the shard under its new handler.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_api::{Rejection, Token};
+use quorate_api::{LeaseId, Rejection, Token};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,6 +32,7 @@ const CANCEL_TIME_MIN: Duration = Duration::from_secs(1);
 pub struct Shard {
     index: usize,
     token: Token,
+    /// Weak, so that a clone that outlives the handler does not keep the shard's lease alive.
     name: Weak<HeldEntry>,
     stop: Arc<SetOnce<()>>,
 }
@@ -34,6 +42,7 @@ pub struct Shard {
 #[derive(Clone)]
 pub(super) struct Claim {
     pub index: usize,
+    /// The signal to stop, which all clones and the handler share. Dropping any clone sets it.
     stop: Arc<SetOnce<()>>,
 }
 
@@ -64,6 +73,8 @@ impl Claim {
         let election = Election::new(&pool.client, name, worker.member.as_str())?
             .ttl(pool.ttl)
             .meta(PoolMeta::encode(pool.count, None));
+
+        // The worker's share may have shrunk during the wait for a turn.
         let turn = worker.requests.acquire().await;
         if self.is_stopped() {
             return Ok(self.index);
@@ -75,13 +86,12 @@ impl Claim {
             Ok(name) => {
                 let lease = name.lease().id();
                 let mut task = self.run_handler(worker, name, handler).await;
+
+                // A task that cannot be cancelled keeps its name alive, through `while_holding`.
                 if timeout(pool.grace.max(CANCEL_TIME_MIN), task.shutdown()).await.is_err() {
                     return Err(RecipeError::HandlerStuck { shard: election.name().clone() });
                 }
-                let turn = timeout(pool.client.options().timeout, worker.requests.acquire()).await;
-                if turn.is_err() || pool.client.revoke_lease(&lease).await.is_err() {
-                    tokio::spawn(revoke_eventually(pool.client.clone(), lease, pool.ttl));
-                }
+                release(worker, lease).await;
                 RETRY_PAUSE
             }
             Err(error) if matches!(error.rejection(), Some(Rejection::NameTaken { .. })) => {
@@ -97,11 +107,16 @@ impl Claim {
             }
             Err(error) => return Err(error.into()),
         };
+
+        // The worker may claim this shard again as soon as this function returns.
         let _ = timeout(pause, self.stop.wait()).await;
         Ok(self.index)
     }
 
-    /// Waits until the handler may start (protocol H6), or until the claim is over.
+    /// Waits until the handler may start, or until the claim is over.
+    ///
+    /// Workers with different numbers of shards must not run at the same time. A view that contains
+    /// this claim also contains every earlier claim, so it would show such a conflict.
     async fn wait_for_confirmation(&self, worker: &PoolWorker<'_>, name: &HeldEntry) {
         let mut views = worker.view.subscribe();
         let confirms = |view: &PoolView| {
@@ -114,7 +129,8 @@ impl Claim {
         }
     }
 
-    /// Runs the handler until it has ended, or has to be cancelled. Returns its task.
+    /// Runs the handler until it has ended, or has to be cancelled. Returns its task, if it started
+    /// one, for the caller to cancel.
     async fn run_handler<F>(
         &self,
         worker: &PoolWorker<'_>,
@@ -125,6 +141,7 @@ impl Claim {
         F: Future<Output = ()> + Send + 'static,
     {
         self.wait_for_confirmation(worker, &name).await;
+
         let index = self.index;
         let name = Arc::new(name);
         let shard = Shard {
@@ -140,6 +157,8 @@ impl Claim {
 
         worker.history().on_start(index, Instant::now());
         task.spawn(while_holding(name.clone(), handler(shard.clone())));
+
+        // A lost shard gets no grace period, because another worker may own it at any time.
         let grace_period = async {
             shard.stopping().await;
             sleep(worker.pool.grace).await;
@@ -162,6 +181,17 @@ impl Claim {
         }
         worker.history().on_stop(index);
         task
+    }
+}
+
+/// Revokes the lease of a claim whose handler has ended. After a failure, the client keeps trying
+/// in the background (protocol H12).
+async fn release(worker: &PoolWorker<'_>, lease: LeaseId) {
+    let client = &worker.pool.client;
+    let turn = timeout(client.options().timeout, worker.requests.acquire()).await;
+    let is_revoked = turn.is_ok() && client.revoke_lease(&lease).await.is_ok();
+    if !is_revoked {
+        tokio::spawn(revoke_eventually(client.clone(), lease, worker.pool.ttl));
     }
 }
 

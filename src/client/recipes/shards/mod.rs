@@ -18,9 +18,9 @@ mod worker;
 
 use std::time::Duration;
 
-pub use self::claim::Shard;
 use quorate_api::{Group as GroupName, Name, Owner};
 
+pub use self::claim::Shard;
 use self::worker::PoolWorker;
 use super::error::{RecipeError, require_cp};
 use crate::client::Client;

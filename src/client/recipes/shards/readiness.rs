@@ -1,4 +1,11 @@
-//! Judges by its handlers whether a worker should get shards.
+//! Judges by its handlers whether a worker should get shards. This module does no I/O.
+//!
+//! A broken worker, for example one that cannot reach its database, would claim its *share* of the
+//! shards and fail at them forever. Such a worker *withdraws*: it announces for a while that it is
+//! failing, so that the ready workers take its shards.
+//!
+//! For example, a worker has a share of 2. If shard 4 fails again and again while shard 7 keeps
+//! running, the fault lies with shard 4. If both fail within a minute, the worker withdraws.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,42 +29,64 @@ const RECOVERY_TIME: Duration = Duration::from_secs(5);
 pub(super) struct HandlerHistory {
     /// The worker's share when it last had one.
     pub share: usize,
-    /// When each running handler was started.
+    /// The start time of each running handler, by the index of its shard.
     started: BTreeMap<usize, Instant>,
-    /// When each shard has last failed.
+    /// The time of each shard's last failure, by its index.
     failed: BTreeMap<usize, Instant>,
-    /// The end and the length of the latest withdrawal.
-    withdrawal: Option<(Instant, Duration)>,
+    /// The latest withdrawal, which may be over.
+    withdrawal: Option<Withdrawal>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Withdrawal {
+    end: Instant,
+    length: Duration,
 }
 
 impl HandlerHistory {
     pub fn on_start(&mut self, index: usize, now: Instant) {
-        self.started.insert(index, now);
+        let previous = self.started.insert(index, now);
+        debug_assert!(previous.is_none(), "shard {index} has two handlers");
     }
 
     pub fn on_stop(&mut self, index: usize) {
         self.started.remove(&index);
     }
 
+    /// Records a handler that has exited early, and withdraws if the worker is failing.
     pub fn on_failure(&mut self, index: usize, now: Instant) {
         self.on_stop(index);
         self.failed.insert(index, now);
         self.failed.retain(|_, time| now - *time <= FAILURE_WINDOW);
 
-        let mut times = Vec::from_iter(self.failed.values().copied());
-        times.sort();
-        let Some(first) = times.into_iter().nth_back(self.share.saturating_sub(1)) else { return };
-        if self.started.values().any(|start| *start < first) {
-            return;
+        if self.has_whole_share_failed() {
+            let length = self.next_withdrawal_length(now);
+            self.withdrawal = Some(Withdrawal { end: now + length, length });
+            self.failed.clear();
         }
+    }
 
-        let length = match self.withdrawal {
-            Some((end, length)) if now < end => length,
-            Some((end, length)) if now < end + WITHDRAWAL_MAX => WITHDRAWAL_MAX.min(2 * length),
-            _ => WITHDRAWAL_MIN,
-        };
-        self.withdrawal = Some((now + length, length));
-        self.failed.clear();
+    /// Returns whether a share of shards has failed, and no handler has run since before that.
+    fn has_whole_share_failed(&self) -> bool {
+        let mut failures = Vec::from_iter(self.failed.values().copied());
+        failures.sort();
+
+        // Only the latest failures count, as many as make up one share.
+        let Some(first) = failures.len().checked_sub(self.share.max(1)) else { return false };
+        self.started.values().all(|start| *start >= failures[first])
+    }
+
+    fn next_withdrawal_length(&self, now: Instant) -> Duration {
+        let Some(Withdrawal { end, length }) = self.withdrawal else { return WITHDRAWAL_MIN };
+        if now < end {
+            // The worker is still withdrawn, so this was not a new try.
+            length
+        } else if now < end + WITHDRAWAL_MAX {
+            WITHDRAWAL_MAX.min(2 * length)
+        } else {
+            // The worker has been healthy for a long time.
+            WITHDRAWAL_MIN
+        }
     }
 
     /// Forgets the withdrawal if a handler works again. This is for a pool without a ready worker,
@@ -70,7 +99,8 @@ impl HandlerHistory {
 
     /// Returns the length of the current withdrawal, if the worker is failing.
     pub fn withdrawal(&self, now: Instant) -> Option<Duration> {
-        self.withdrawal.filter(|(end, _)| now < *end).map(|(_, length)| length)
+        let Withdrawal { end, length } = self.withdrawal?;
+        if now < end { Some(length) } else { None }
     }
 }
 

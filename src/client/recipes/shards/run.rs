@@ -1,4 +1,9 @@
 //! A running worker: it announces its state, and starts and stops claims to match its share.
+//!
+//! The worker watches the pool's entries, and derives a [`PoolView`] from them. The view says how
+//! many shards the worker should own (its *share*), and which shards are free. A [`Claim`] handles
+//! one shard, from its registration to its release. Meanwhile, the worker *announces* its state in
+//! the metadata of its membership, from which the other workers compute their shares.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -19,10 +24,11 @@ use crate::recipes::error::{RecipeError, may_retry};
 use crate::recipes::group::{Group, HeldMembership};
 use crate::recipes::random;
 
-/// How often a worker checks whether its state has changed.
+/// The interval at which a worker checks whether its state has changed.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 impl PoolWorker<'_> {
+    /// Works until `shutdown` completes or an error occurs, and then hands the shards over.
     pub async fn run<F>(
         &self,
         handler: impl Fn(Shard) -> F,
@@ -39,9 +45,13 @@ impl PoolWorker<'_> {
         };
         let mut copy = pool.client.holders_copy(filter, pool.ttl);
         let mut membership = None;
+
+        // The claims, oldest first, and one future for each of them.
         let mut claims = Vec::<Claim>::new();
         let mut running = FuturesUnordered::new();
 
+        // Rebalance whenever the pool has changed or a claim has ended. This is a block of its own,
+        // so that an error also leads to the handover below.
         let work = async {
             let mut shutdown = pin!(shutdown);
             let mut announcing = pin!(self.announce(&mut membership));
@@ -66,20 +76,30 @@ impl PoolWorker<'_> {
         let mut result: Result<(), RecipeError> = work.await;
 
         // A stopping worker has no share, so the others take each shard as soon as it is free.
-        claims.iter().for_each(Claim::stop);
+        for claim in &claims {
+            claim.stop();
+        }
         if let Some(membership) = &membership {
             membership.set_meta(PoolMeta::encode(pool.count, Some(WorkerState::Stopping)))?;
         }
+
+        // Wait for every claim, even after an error. The first error is the result.
         while let Some(ended) = running.next().await {
-            result = result.and(ended.map(drop));
+            if let Err(error) = ended
+                && result.is_ok()
+            {
+                result = Err(error);
+            }
         }
+
         if let Some(membership) = membership {
             let _ = membership.leave().await;
         }
         result
     }
 
-    /// Joins the group of workers, and keeps this worker's state in it up to date.
+    /// Joins the group of workers, and keeps this worker's state in it up to date. The membership
+    /// is stored in `membership`, so that the caller still has it after cancelling this future.
     async fn announce(&self, membership: &mut Option<HeldMembership>) -> Result<Infallible, Error> {
         let mut views = self.view.subscribe();
         let mut announced = WorkerState::Starting;
@@ -89,12 +109,17 @@ impl PoolWorker<'_> {
         loop {
             let _ = timeout(CHECK_PERIOD, views.changed()).await;
             let Some(listed_as) = views.borrow().listed_as else { continue };
+
+            // A failing worker has a share only if no worker is ready. The fault may then lie with
+            // the whole pool, and be over as soon as a handler works again.
             let has_share = matches!(views.borrow().assignment, Assignment::Share(_));
             if listed_as == WorkerState::Failing && has_share {
                 self.history().recover(Instant::now());
             }
+
+            // Announce a new state. Also repeat one that is not listed after a while, because a
+            // delayed write can restore an earlier state (protocol H10).
             let state = self.state(joined_at);
-            // A delayed write can restore an earlier state (protocol H10).
             let is_outdated = listed_as != state && announced_at.elapsed() >= RETRY_PAUSE;
             if state == announced && !is_outdated {
                 continue;
@@ -106,7 +131,7 @@ impl PoolWorker<'_> {
                     retry_in = ?self.history().withdrawal(Instant::now()).unwrap_or_default(),
                     "all handlers of this worker fail, so it leaves its shards to ready workers"
                 );
-                // At the back, it is the last to get one of the shards that do not divide evenly.
+                // Rejoin at the back, to be the last to get a shard that does not divide evenly.
                 let _ = membership.take().expect("the worker has joined").leave().await;
                 held = membership.insert(self.join(state).await?);
             } else {
@@ -129,6 +154,7 @@ impl PoolWorker<'_> {
         }
     }
 
+    /// Joins the group of workers, and retries through an outage.
     async fn join(&self, state: WorkerState) -> Result<HeldMembership, Error> {
         let workers = Group::new(&self.pool.client, &self.pool.group)?;
         let meta = PoolMeta::encode(self.pool.count, Some(state));
@@ -149,9 +175,12 @@ impl PoolWorker<'_> {
         if let Assignment::Share(share) = view.assignment {
             self.history().share = share;
         }
+
         let reason = reason_to_wait(&view);
-        let previous = reason_to_wait(&self.view.send_replace(view));
-        if let Some(reason) = reason.filter(|reason| previous.as_ref() != Some(reason)) {
+        let previous_view = self.view.send_replace(view);
+        if reason != reason_to_wait(&previous_view)
+            && let Some(reason) = reason
+        {
             tracing::warn!(group = %self.pool.group, shards = self.pool.count, "{reason}");
         }
     }
@@ -167,14 +196,20 @@ impl PoolWorker<'_> {
 
         // The newest claims are stopped first, because they may not have started a handler yet.
         let active = Vec::from_iter(claims.iter().filter(|claim| !claim.is_stopped()));
-        active.iter().skip(share).for_each(|claim| claim.stop());
+        for claim in active.iter().skip(share) {
+            claim.stop();
+        }
+
+        // No handler could start while a worker with another number of shards has a claim.
         if active.len() >= share || view.conflict.is_some() {
             return Vec::new();
         }
 
+        // A stopped claim blocks its shard too, because its handler may still be running.
         let claimed = BTreeSet::from_iter(claims.iter().map(|claim| claim.index));
         let is_free = |index: &usize| !claimed.contains(index) && !view.tokens.contains_key(index);
         let mut free = Vec::from_iter((0..self.pool.count).filter(is_free));
+
         // In a fixed order, all workers would compete for the same shards.
         free.sort_by_cached_key(|_| random(&self.pool.client));
         free.truncate(share - active.len());
@@ -182,6 +217,7 @@ impl PoolWorker<'_> {
     }
 }
 
+/// Explains, for the log, why a worker can run no handlers.
 fn reason_to_wait(view: &PoolView) -> Option<String> {
     match (view.assignment, &view.conflict) {
         (Assignment::StandBy(other), _) => Some(format!(

@@ -1,5 +1,11 @@
-//! A worker's conclusions from the pool's entries. `docs/guides/recipes.md` has these rules,
-//! because workers in all languages have to reach the same conclusions.
+//! A worker's conclusions from the pool's entries, above all its *share*: the number of shards that
+//! it should own. `docs/guides/recipes.md` has these rules, because workers in all languages have
+//! to reach the same conclusions. This module does no I/O.
+//!
+//! The entries are the workers, which are members of a group, and their *claims*, which are the
+//! names of the shards. The shards are divided among the ready workers, and the oldest workers take
+//! the remainder. With 7 shards and the workers A (starting), B (ready) and C (ready), B gets 4 and
+//! C gets 3. If no worker is ready, all that are not stopping get a share.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +21,13 @@ use crate::recipes::members_in_order;
 #[serde(rename_all = "lowercase")]
 pub(super) enum WorkerState {
     Ready,
+    /// The worker would be ready, but the pool has another number of shards.
     Standby,
+    /// All handlers of the worker have failed recently.
     Failing,
+    /// The worker has not run for long enough to rule out a crash loop.
     Starting,
+    /// The worker is handing its shards over.
     Stopping,
 }
 
@@ -25,6 +35,7 @@ pub(super) enum WorkerState {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PoolMeta {
+    /// The total number of shards with which the worker is configured.
     shards: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<WorkerState>,
@@ -46,15 +57,16 @@ impl PoolMeta {
     }
 }
 
-/// How many shards a worker should have.
+/// The number of shards that a worker should have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Assignment {
     /// The worker does not count. It claims nothing, but keeps its shards, because they would
     /// otherwise move back and forth while workers become ready one after the other.
     #[default]
     Keep,
+    /// The worker claims or releases shards until it has this many.
     Share(usize),
-    /// The pool has this other number of shards.
+    /// The pool has this other number of shards, so the worker releases all of its own.
     StandBy(usize),
 }
 
@@ -71,49 +83,68 @@ pub(super) struct PoolView {
 }
 
 impl PoolView {
+    /// Evaluates the pool's entries for the worker with the id `member`.
     pub fn new(pool: &Shards, member: &str, entries: &[Entry]) -> Self {
+        let mut view = Self::default();
+
+        // A worker that is not listed keeps its shards, and claims none.
         let members = members_in_order(entries);
-        let position = members.iter().position(|entry| entry.holder_text() == member);
-        let workers = Vec::from_iter(members.into_iter().map(PoolMeta::of));
-        let tokens = entries.iter().filter_map(|entry| {
-            let Holder::Owner(name, _) = &entry.holder else { return None };
-            let index = name.as_str().strip_prefix(&pool.prefix)?.parse().ok()?;
-            Some((index, entry.token))
-        });
-        let mut claims = entries.iter().filter(|entry| matches!(entry.holder, Holder::Owner(..)));
-        let conflict =
-            claims.find(|claim| PoolMeta::of(claim).shards.is_some_and(|it| it != pool.count));
-        Self {
-            assignment: position.map_or(Assignment::Keep, |own| assign(&workers, own, pool.count)),
-            listed_as: position.map(|own| workers[own].state()),
-            tokens: tokens.collect(),
-            conflict: conflict.map(|entry| entry.holder_text().to_owned()),
+        if let Some(own) = members.iter().position(|entry| entry.holder_text() == member) {
+            let workers = Vec::from_iter(members.into_iter().map(PoolMeta::of));
+            view.assignment = assign(&workers, own, pool.count);
+            view.listed_as = Some(workers[own].state());
         }
+
+        for claim in entries {
+            let Holder::Owner(name, _) = &claim.holder else { continue };
+            if let Some(suffix) = name.as_str().strip_prefix(&pool.prefix)
+                && let Ok(index) = suffix.parse()
+            {
+                view.tokens.insert(index, claim.token);
+            }
+            if view.conflict.is_none()
+                && PoolMeta::of(claim).shards.is_some_and(|count| count != pool.count)
+            {
+                view.conflict = Some(claim.holder_text().to_owned());
+            }
+        }
+        view
     }
 }
 
 /// Returns the assignment of the worker at the position `own`, whose number of shards is `count`.
+/// `workers` are in the order of joining.
 fn assign(workers: &[PoolMeta], own: usize, count: usize) -> Assignment {
-    let stays = |worker: &PoolMeta| worker.state() != WorkerState::Stopping;
-    let is_ready = |worker: &PoolMeta| worker.state() == WorkerState::Ready;
-    let first = workers
+    // The oldest of the workers in the best state decides the pool's number of shards.
+    let decider = workers
         .iter()
-        .filter(|worker| stays(worker) && worker.shards.is_some())
+        .filter(|worker| worker.state() != WorkerState::Stopping && worker.shards.is_some())
         .min_by_key(|worker| worker.state());
-    let Some(first) = first else { return Assignment::Keep };
-    if let Some(other) = first.shards.filter(|shards| *shards != count) {
-        return Assignment::StandBy(other);
+    let Some(decider) = decider else { return Assignment::Keep };
+    if let Some(pool_count) = decider.shards
+        && pool_count != count
+    {
+        return Assignment::StandBy(pool_count);
     }
 
-    let counts = |worker: &PoolMeta| {
-        worker.shards == Some(count) && stays(worker) && (is_ready(worker) || !is_ready(first))
+    // Only ready workers get a share, unless none is ready.
+    let is_any_ready = decider.state() == WorkerState::Ready;
+    let gets_share = |worker: &PoolMeta| match worker.state() {
+        WorkerState::Ready => worker.shards == Some(count),
+        WorkerState::Standby | WorkerState::Failing | WorkerState::Starting => {
+            worker.shards == Some(count) && !is_any_ready
+        }
+        WorkerState::Stopping => false,
     };
-    if !counts(&workers[own]) {
+    if !gets_share(&workers[own]) {
         return Assignment::Keep;
     }
-    let all = workers.iter().filter(|worker| counts(worker)).count();
-    let ahead = workers[..own].iter().filter(|worker| counts(worker)).count();
-    Assignment::Share(count / all + usize::from(ahead < count % all))
+
+    // The oldest workers take the remainder, so that a join never increases another's share.
+    let sharing = workers.iter().filter(|worker| gets_share(worker)).count();
+    let older = workers[..own].iter().filter(|worker| gets_share(worker)).count();
+    let extra = if older < count % sharing { 1 } else { 0 };
+    Assignment::Share(count / sharing + extra)
 }
 
 #[cfg(test)]

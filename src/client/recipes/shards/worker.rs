@@ -15,8 +15,11 @@ const REQUESTS_MAX: usize = 16;
 /// One run of a worker. Its member id is new, because a crashed predecessor may still be listed.
 pub(super) struct PoolWorker<'a> {
     pub pool: &'a Shards,
+    /// The worker's id in the group of workers, which is also the owner of its shards.
     pub member: String,
+    /// The latest conclusions from the watch of the pool.
     pub view: watch::Sender<PoolView>,
+    /// The permits for claiming or releasing a shard.
     pub requests: Semaphore,
     history: Mutex<HandlerHistory>,
 }
