@@ -73,7 +73,7 @@ defmodule Quorate do
     Client,
     Entry,
     Guard,
-    Keeper,
+    Renewer,
     Limiter,
     Log,
     Meta,
@@ -122,11 +122,11 @@ defmodule Quorate do
   def child_spec(options) do
     # A supervisor logs the arguments of a child that fails.
     options = options |> Client.validate!() |> Client.hide_secrets()
-    %{Keeper.child_spec(options) | id: Keyword.get(options, :name, __MODULE__)}
+    %{Renewer.child_spec(options) | id: Keyword.get(options, :name, __MODULE__)}
   end
 
   @doc "Starts a client."
-  defdelegate start_link(options), to: Keeper
+  defdelegate start_link(options), to: Renewer
 
   @doc """
   Registers a local process. Returns `:no` if the name is taken. This is a `:via` callback.
@@ -185,7 +185,7 @@ defmodule Quorate do
   defp local(%{mode: :cp}, _text), do: nil
 
   defp local(config, text) do
-    entry = Keeper.find(config.name, {:name, text})
+    entry = Renewer.find(config.name, {:name, text})
     if entry && not entry.lost && Process.alive?(entry.pid), do: entry.pid
   end
 
@@ -259,10 +259,10 @@ defmodule Quorate do
     {config, _, name} = split(key)
     meta = Meta.normalize!(meta)
 
-    with %Entry{lost: false} = entry <- Keeper.begin_write(config.name, {:name, name}),
+    with %Entry{lost: false} = entry <- Renewer.begin_write(config.name, {:name, name}),
          entry = %{entry | meta: meta},
          {:written, json} <- Limiter.run(config, fn -> Record.put_meta(config, entry) end),
-         :ok <- Keeper.set_meta(config.name, entry, json) do
+         :ok <- Renewer.set_meta(config.name, entry, json) do
       :ok
     else
       :stale ->
@@ -304,8 +304,8 @@ defmodule Quorate do
   end
 
   defp valid_token(config, key) do
-    entry = Keeper.find(config.name, key)
-    if entry && Keeper.valid?(config, entry), do: Record.token(config, entry.token)
+    entry = Renewer.find(config.name, key)
+    if entry && Renewer.valid?(config, entry), do: Record.token(config, entry.token)
   end
 
   @doc """
@@ -328,7 +328,7 @@ defmodule Quorate do
     defaults = [meta: %{}, member: Owner.text(self()), defer: config.mode == :ap, rejoin: true]
     options = options |> Keyword.validate!(defaults) |> Map.new()
     key = {:member, group, options.member, self()}
-    known = Keeper.begin_write(config.name, key)
+    known = Renewer.begin_write(config.name, key)
     check_join(config, known, options)
 
     entry = known || %Entry{key: key, pid: self(), name: name, rejoin: options.rejoin}
@@ -336,7 +336,7 @@ defmodule Quorate do
 
     # A supervisor starts its children in turn, so only the first one waits for the timeout.
     result =
-      if options.defer and Keeper.deferring?(config.name),
+      if options.defer and Renewer.deferring?(config.name),
         do: {:error, {:unavailable, "an earlier join is still waiting"}},
         else: claim(config, entry)
 
@@ -368,7 +368,7 @@ defmodule Quorate do
       "#{inspect(entry.pid)} will join #{inspect(entry.name)} when a server responds: #{why}"
     end)
 
-    Keeper.defer(config.name, entry)
+    Renewer.defer(config.name, entry)
   end
 
   @doc """
@@ -457,7 +457,7 @@ defmodule Quorate do
   def stop_child(pid, reason, shutdown, options \\ []) do
     [name: name] = Keyword.validate!(options, name: pid)
     # The ttl only bounds the wait for processes that hang in native code.
-    tree = %{pid: pid, workers: [], keeper: nil, ttl: 10_000}
+    tree = %{pid: pid, workers: [], renewer: nil, ttl: 10_000}
     Guard.shut_down(tree, reason, shutdown, name)
     :ok
   end
@@ -473,25 +473,25 @@ defmodule Quorate do
   @spec request_slot(key, pos_integer) :: {:ok | :wait, slot :: term}
   def request_slot(key, count) when is_integer(count) and count >= 1 do
     {config, _, text} = split(key)
-    Keeper.request_slot(config.name, text, count)
+    Renewer.request_slot(config.name, text, count)
   end
 
   @doc "Releases a slot, or stops waiting for it. This also happens when its process ends."
   @spec release_slot(slot :: term) :: :ok
-  defdelegate release_slot(slot), to: Keeper
+  defdelegate release_slot(slot), to: Renewer
 
   defp claim(config, entry) do
     with {:ok, entry} <- Limiter.run(config, fn -> Entry.claim(config, entry) end),
-         do: Keeper.keep(config.name, entry)
+         do: Renewer.keep(config.name, entry)
   end
 
   defp forget(config, key) do
-    with [_ | _] = entries <- Keeper.forget(config.name, key) do
+    with [_ | _] = entries <- Renewer.forget(config.name, key) do
       options = [queued_at: System.monotonic_time(:millisecond)]
 
       case Limiter.run(config, fn -> Release.run(config, entries, options) end) do
-        {:error, _not_sent} -> Keeper.release_later(config.name, entries)
-        left -> Keeper.release_later(config.name, left)
+        {:error, _not_sent} -> Renewer.release_later(config.name, entries)
+        left -> Renewer.release_later(config.name, left)
       end
     end
 

@@ -57,7 +57,7 @@ defmodule LossesTest do
     {:ok, entry} = Quorate.Entry.claim(config, %{entry | lease: lease})
     assert Quorate.owner(at_second) == nil
     Wire.cut(hd(wires))
-    :ok = Quorate.Keeper.keep(client, entry)
+    :ok = Quorate.Renewer.keep(client, entry)
 
     until(fn -> Quorate.owner(at_second) == pid end)
     until(fn -> Quorate.token({client, name}) not in [nil, entry.token] end)

@@ -40,7 +40,7 @@ defmodule MetaTest do
     {:ok, _} = Holder.start(key)
     :ok = Quorate.set_meta(key, %{load: 3})
     {config, _, _} = Quorate.split(key)
-    entry = Quorate.Keeper.find(client, {:name, name})
+    entry = Quorate.Renewer.find(client, {:name, name})
     Quorate.Record.put_meta(config, %{entry | meta: %{}})
     send(client, :renew)
     until(fn -> Quorate.lookup(key).meta == %{"load" => 3} end)

@@ -57,7 +57,7 @@ defmodule RecoveryTest do
     send(client, :renew)
 
     for {key, entry} <- former,
-        do: until(fn -> Quorate.Keeper.find(client, key).token not in [nil, entry.token] end)
+        do: until(fn -> Quorate.Renewer.find(client, key).token not in [nil, entry.token] end)
 
     assert Quorate.owner({client, name}) == pid
     Quorate.leave({client, name}, "alice")

@@ -33,7 +33,7 @@ defmodule ReleaseTest do
 
     for key <- [{:name, name}, {:member, name, "a", pid}] do
       until(fn ->
-        entry = Quorate.Keeper.find(client, key)
+        entry = Quorate.Renewer.find(client, key)
         entry.former != [] and entry.token
       end)
     end
@@ -123,7 +123,7 @@ defmodule ReleaseTest do
     :sys.suspend(dead)
     Cluster.converge()
     {client, pid, _} = start_and_move(name)
-    %{lease: lease} = Quorate.Keeper.find(client, {:member, name, "a", pid})
+    %{lease: lease} = Quorate.Renewer.find(client, {:member, name, "a", pid})
     assert [%{"lease" => ^lease}] = members(2, name)
   end
 end

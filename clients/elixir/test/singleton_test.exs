@@ -73,7 +73,7 @@ defmodule SingletonTest do
         :sys.get_state(singleton, 30_000)
       end
 
-      guard = Quorate.Keeper.find(client, {:name, name}).guard
+      guard = Quorate.Renewer.find(client, {:name, name}).guard
       {monotonic, wall} = Quorate.Clock.now()
       # A real renewal must not undo the move.
       :sys.suspend(client)

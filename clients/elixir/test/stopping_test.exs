@@ -60,14 +60,14 @@ defmodule StoppingTest do
     Wire.heal(wire)
   end
 
-  test "a suspended keeper does not delay the stop", %{name: name} do
+  test "a suspended renewer does not delay the stop", %{name: name} do
     client = client(:cp, ttl: @ttl)
     monitors = start_holders(client, name)
     :sys.suspend(client)
     assert_stopped(monitors)
   end
 
-  test "a keeper that is killed takes all named processes with it", %{name: name} do
+  test "a renewer that is killed takes all named processes with it", %{name: name} do
     client = client(:cp, ttl: @ttl)
     monitors = start_holders(client, name)
     Process.exit(Process.whereis(client), :kill)

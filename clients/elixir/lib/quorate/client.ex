@@ -10,7 +10,7 @@ defmodule Quorate.Client do
   #
   # Later requests start at the server that responded, until a healthier one is found (`ap`).
 
-  alias Quorate.{Access, Agreement, HTTP, JSON, Limiter, Log, Probes, Servers}
+  alias Quorate.{Reload, Agreement, HTTP, JSON, Limiter, Log, Probes, Servers}
 
   @options [
     :endpoints,
@@ -88,7 +88,7 @@ defmodule Quorate.Client do
       invalid("queue_timeout", "1 to 86400000 ms", config.queue_timeout)
 
     ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl.()), else: []
-    config = %{config | ssl: Access.ssl(config.name, ssl), credential: credential(config)}
+    config = %{config | ssl: Reload.ssl(config.name, ssl), credential: credential(config)}
     config = %{config | cluster_id: cluster_id(config.cluster_id)}
     config = Map.merge(config, Servers.new(endpoints))
     Servers.refresh(config, 0)
@@ -116,7 +116,7 @@ defmodule Quorate.Client do
   end
 
   defp credential(%{credential: nil} = config),
-    do: Access.token(config.name, config.credential_file)
+    do: Reload.token(config.name, config.credential_file)
 
   defp credential(_),
     do: raise(ArgumentError, "Quorate: pass either credential or credential_file, not both")

@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Keeper, Owner}
+  alias Quorate.{Client, Clock, Renewer, Owner}
 
   # - `name`: the name as the user's term.
   # - `token`: the fencing token, or nil while the entry is missing from the registry.
@@ -89,13 +89,13 @@ defmodule Quorate.Entry do
 
   @doc """
   Registers an entry. Returns `{:ok, entry}`, `{:taken, owner}`, or `{:error, {:refused |
-  :unavailable, why}}`. The lease is not renewed until `Quorate.Keeper` has the entry.
+  :unavailable, why}}`. The lease is not renewed until `Quorate.Renewer` has the entry.
   """
   def claim(config, %{lease: nil} = entry) do
     with {:ok, entry} <- with_lease(config, entry) do
       with other when elem(other, 0) != :ok <- put(config, entry, "") do
         # The write may have been applied despite the error, so release it in the background.
-        Keeper.release_later(config.name, [%{entry | former: []}])
+        Renewer.release_later(config.name, [%{entry | former: []}])
         other
       end
     end
@@ -117,7 +117,7 @@ defmodule Quorate.Entry do
         # Take the name over from a dead local process, so that a restart succeeds.
         case Owner.parse(owner) do
           nil when condition == "" ->
-            Keeper.await_workers(config.name, entry.key)
+            Renewer.await_workers(config.name, entry.key)
             put(config, entry, "token=#{encode(token)}&")
 
           owner ->

@@ -3,14 +3,14 @@ defmodule Quorate.Guard do
   # Stops one named process when it loses its name. In `cp`, this happens before the lease expires
   # and another process can acquire the name.
   #
-  # - The guard tracks the deadline itself, so a busy, suspended or dead keeper cannot delay it. In
+  # - The guard tracks the deadline itself, so a busy, suspended or dead renewer cannot delay it. In
   #   `ap` there is no deadline.
   # - It sends no requests and never waits for the logger.
   # - It also stops the workers (linked descendants), because they may trap exits and be busy.
   # - It stops the workers even if the process exits on its own. A dead process has no links, so the
   #   guard scans them periodically. A process's `:parent` does not say whether there was a link,
   #   and tracing would prevent the use of debuggers.
-  # - It exits after all the processes that it stops. Only then does the keeper release the name.
+  # - It exits after all the processes that it stops. Only then does the renewer release the name.
 
   alias Quorate.{Child, Clock, Log}
 
@@ -22,14 +22,14 @@ defmodule Quorate.Guard do
   @fast_scan_interval 100
 
   @doc """
-  Starts a guard for the calling keeper. The guard exits with `:name_lost` if it has stopped the
+  Starts a guard for the calling renewer. The guard exits with `:name_lost` if it has stopped the
   process, and with `:normal` if the process exited on its own or `dismiss/1` was called.
   """
   def start(config, entry) do
     guard = %{
       mode: config.mode,
       ttl: config.ttl,
-      keeper: self(),
+      renewer: self(),
       pid: entry.pid,
       name: entry.name
     }
@@ -67,7 +67,7 @@ defmodule Quorate.Guard do
   def time_to_stop(%{ttl: ttl}), do: min(div(ttl, 10), 5_000)
 
   defp run(guard, renewed) do
-    Process.monitor(guard.keeper)
+    Process.monitor(guard.renewer)
     Process.monitor(guard.pid)
     watch(%{guard | scanner: start_scanner(guard)}, renewed)
   end
@@ -100,8 +100,8 @@ defmodule Quorate.Guard do
 
   # The scanner reports only changes. With a process and a message for each scan, a few thousand
   # names would take so much of a slow machine that their leases expire.
-  defp start_scanner(%{pid: pid, keeper: keeper}) do
-    scanner = %{guard: self(), pid: pid, known: MapSet.new([keeper, pid]), workers: []}
+  defp start_scanner(%{pid: pid, renewer: renewer}) do
+    scanner = %{guard: self(), pid: pid, known: MapSet.new([renewer, pid]), workers: []}
 
     spawn(fn ->
       Process.monitor(scanner.guard)
@@ -179,7 +179,7 @@ defmodule Quorate.Guard do
   `:infinity` applies only to `pid`. The others then get the default grace period, because nobody
   else would ever stop a process that `pid` has left behind.
   """
-  def stop_tree(%{pid: pid, workers: workers, keeper: _, ttl: _} = guard, reason, time) do
+  def stop_tree(%{pid: pid, workers: workers, renewer: _, ttl: _} = guard, reason, time) do
     started = System.monotonic_time(:millisecond)
     pids = tree(guard, [pid | workers])
     backup = kill_after_caller(pids)
@@ -248,7 +248,7 @@ defmodule Quorate.Guard do
   # Returns these processes and their linked descendants, parents first. A separate process walks
   # the tree, because `Process.info/2` blocks on a process that hangs in native code.
   defp tree(guard, roots) do
-    walk = fn -> exit({:tree, descend(roots, MapSet.new([guard.keeper | roots]))}) end
+    walk = fn -> exit({:tree, descend(roots, MapSet.new([guard.renewer | roots]))}) end
     {walker, monitor} = Process.spawn(walk, [:monitor, priority: :high])
 
     receive do

@@ -1,6 +1,6 @@
 defmodule Quorate.Release do
   @moduledoc false
-  # Releases entries by revoking their leases. If no server responds, the keeper tries again,
+  # Releases entries by revoking their leases. If no server responds, the renewer tries again,
   # because in `cp` a new leader restores the full TTL of every lease.
   #
   # In `ap`, all leases are revoked at all servers in parallel. Otherwise, servers on the other side
@@ -33,7 +33,7 @@ defmodule Quorate.Release do
   end
 
   @doc """
-  Like `run/2`, for the keeper's repeated attempts. After a failure, one entry goes ahead of the
+  Like `run/2`, for the renewer's repeated attempts. After a failure, one entry goes ahead of the
   others, so that a dead cluster gets one release at a time.
   """
   def retry(config, entries) do

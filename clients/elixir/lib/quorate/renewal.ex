@@ -1,10 +1,10 @@
 defmodule Quorate.Renewal do
   @moduledoc false
-  # One renewal of up to 1,000 entries, in a task of `Quorate.Keeper`. It takes one keep-alive
+  # One renewal of up to 1,000 entries, in a task of `Quorate.Renewer`. It takes one keep-alive
   # request, unless a digest in the response differs from the expected one. Renewals can overlap, so
-  # they leave restoring entries to `Quorate.Recovery`.
+  # they leave restoring entries to `Quorate.Repair`.
 
-  alias Quorate.{Client, Clock, Entry, Keeper, Owner, Record}
+  alias Quorate.{Client, Clock, Entry, Renewer, Owner, Record}
 
   # This is short, because the losing process keeps running while the client looks up the winner.
   @winner_timeout 500
@@ -15,7 +15,7 @@ defmodule Quorate.Renewal do
   @doc """
   Renews the leases of the entries, and checks the entries that may have been deleted.
 
-  Sends the keeper `{:renewal, :ok | {:error, why}}` and `{:outcomes, [{entry, outcome}]}`. An entry
+  Sends the renewer `{:renewal, :ok | {:error, why}}` and `{:outcomes, [{entry, outcome}]}`. An entry
   whose state could not be determined is omitted. An outcome is one of:
 
   - `{:renewed, sent}`: the lease still holds the entry.
@@ -24,41 +24,41 @@ defmodule Quorate.Renewal do
   - `{:missing, entry}`: the entry has changed, and must be registered again.
   - `{:lost, winner, records}`: the name is permanently lost.
   """
-  def run(config, entries, keeper) do
+  def run(config, entries, renewer) do
     # An unsure server may be partitioned, in which case the leases would expire at all other
     # servers. So renew at a better server if there is one, and only otherwise trust a report that a
     # lease is unknown.
-    {from, unconfirmed} = keep_alive(config, entries, keeper)
+    {from, unconfirmed} = keep_alive(config, entries, renewer)
 
     {_, unconfirmed} =
       if from && Client.move_to_better(config, from),
-        do: keep_alive(config, entries, keeper),
+        do: keep_alive(config, entries, renewer),
         else: {from, unconfirmed}
 
-    resolve(config, unconfirmed, keeper)
+    resolve(config, unconfirmed, renewer)
   end
 
   # Reports the renewed leases. Returns the responding server and the unconfirmed entries.
-  defp keep_alive(config, entries, keeper) do
+  defp keep_alive(config, entries, renewer) do
     sent = Clock.now()
     body = %{leases: Enum.map(entries, & &1.lease)}
 
     case Client.request(config, "POST", "/leases/keepalive?", body, 2 * interval(config)) do
       {:ok, 200, %{"results" => results}, from} ->
-        send(keeper, {:renewal, :ok})
+        send(renewer, {:renewal, :ok})
         {renewed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
-        send(keeper, {:outcomes, for({entry, _} <- renewed, do: renewed(entry, sent))})
+        send(renewer, {:outcomes, for({entry, _} <- renewed, do: renewed(entry, sent))})
         unconfirmed = unconfirmed ++ Enum.filter(renewed, &outdated?/1)
         {from, for({entry, result} <- unconfirmed, do: {entry, result, sent})}
 
       other ->
         {:error, {_, why}} = Client.failure(other)
-        send(keeper, {:renewal, {:error, why}})
+        send(renewer, {:renewal, {:error, why}})
         {nil, []}
     end
   end
 
-  # Copying entries is much of an idle client's work, so this has only what the keeper compares.
+  # Copying entries is much of an idle client's work, so this has only what the renewer compares.
   defp renewed(%{key: key, pid: pid, lease: lease, token: token, meta: meta}, sent),
     do: {%{key: key, pid: pid, lease: lease, token: token, meta: meta}, {:renewed, sent}}
 
@@ -73,12 +73,12 @@ defmodule Quorate.Renewal do
 
   defp outdated?(_), do: false
 
-  defp resolve(config, unconfirmed, keeper) do
+  defp resolve(config, unconfirmed, renewer) do
     classified =
       for {entry, result, sent} <- unconfirmed, do: {entry, classify(config, entry, result, sent)}
 
     {differing, outcomes} = Enum.split_with(classified, &match?({_, {:differs, _, _}}, &1))
-    if outcomes != [], do: send(keeper, {:outcomes, outcomes})
+    if outcomes != [], do: send(renewer, {:outcomes, outcomes})
 
     # Check names first, and metadata last. Entries that do not fit into this interval are left to
     # the next renewal, and shuffling keeps them from being starved.
@@ -97,7 +97,7 @@ defmodule Quorate.Renewal do
             do: rewrite(config, entry, result["meta_digest"]),
             else: check(config, %{entry | renewed: sent})
 
-        if outcome, do: send(keeper, {:outcomes, [{entry, outcome}]})
+        if outcome, do: send(renewer, {:outcomes, [{entry, outcome}]})
       end,
       max_concurrency: 16,
       ordered: false,
@@ -144,7 +144,7 @@ defmodule Quorate.Renewal do
     end
   end
 
-  # If this write overtakes one of the application, the keeper still records the application's
+  # If this write overtakes one of the application, the renewer still records the application's
   # revision, so the next renewal writes again. It cannot undo a release, which revokes the lease.
   defp rewrite(config, entry, shown) do
     with {:ok, false} <- Entry.twin?(config, entry),
@@ -163,7 +163,7 @@ defmodule Quorate.Renewal do
 
   # The other revision may come from a write of the application during this renewal.
   defp last_write?(config, %{revision: revision, token: token, meta: meta} = entry) do
-    case Keeper.find(config.name, entry.key) do
+    case Renewer.find(config.name, entry.key) do
       %{revision: ^revision, token: ^token, meta: ^meta, writing_since: since} ->
         since == nil or Clock.since(since) > config.timeout
 

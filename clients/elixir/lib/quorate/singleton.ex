@@ -31,7 +31,7 @@ defmodule Quorate.Singleton do
   """
 
   use GenServer
-  alias Quorate.{Child, Guard, Keeper, Log, Watcher}
+  alias Quorate.{Child, Guard, Renewer, Log, Watcher}
 
   # In `cp`, retry at this interval in case the watch did not report that the name is free.
   @recheck_interval 30_000
@@ -118,7 +118,7 @@ defmodule Quorate.Singleton do
     {config, _, text} = Quorate.split(state.name)
     unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
 
-    case Keeper.find(config.name, {:name, text}) do
+    case Renewer.find(config.name, {:name, text}) do
       %{pid: ^pid, guard: guard} ->
         Process.monitor(guard)
         Guard.set_parent(guard)
@@ -228,6 +228,6 @@ defmodule Quorate.Singleton do
 
   defp child(state) do
     {config, _, _} = Quorate.split(state.name)
-    %{pid: state.pid, workers: [], keeper: Process.whereis(config.name), ttl: config.ttl}
+    %{pid: state.pid, workers: [], renewer: Process.whereis(config.name), ttl: config.ttl}
   end
 end

@@ -1,9 +1,9 @@
 defmodule Quorate.Slots do
   @moduledoc false
-  # The queues behind `Quorate.request_slot/2`, as a map by name in the state of `Quorate.Keeper`.
+  # The queues behind `Quorate.request_slot/2`, as a map by name in the state of `Quorate.Renewer`.
   #
   # - A slot is `{client, name, id}`. Ids increase, so they order the requests that wait.
-  # - The keeper monitors each requester, and releases its slot when it dies.
+  # - The renewer monitors each requester, and releases its slot when it dies.
   # - A name without requests is removed from the map.
 
   @doc "Adds a request. Returns `{:ok, queues}` if it has a slot, or else `{:wait, queues}`."

@@ -1,11 +1,11 @@
-defmodule Quorate.Keeper do
+defmodule Quorate.Renewer do
   @moduledoc false
   # Tracks a client's entries. It renews their leases, restores missing entries, and releases
   # entries when their processes exit. Requests run in tasks, so that a slow server never blocks the
-  # keeper. Each name has a `Quorate.Guard`, which stops its process when the name is lost.
+  # renewer. Each name has a `Quorate.Guard`, which stops its process when the name is lost.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Clock, Entry, Feeds, Guard, Limiter, Log, Recovery, Release, Renewal}
+  alias Quorate.{Client, Clock, Entry, Feeds, Guard, Limiter, Log, Repair, Release, Renewal}
   alias Quorate.Slots
 
   # The fields of an entry that describe its last acknowledged write.
@@ -275,7 +275,7 @@ defmodule Quorate.Keeper do
 
     recovery =
       if entries != [] do
-        {:ok, pid} = Task.start_link(Recovery, :run, [config, entries, self()])
+        {:ok, pid} = Task.start_link(Repair, :run, [config, entries, self()])
         {pid, state.missing}
       end
 
@@ -383,8 +383,8 @@ defmodule Quorate.Keeper do
   # Runs one task at a time, which bounds the number of connections when many processes exit.
   defp start_releaser(%{releaser: nil, released: [_ | _]} = state) do
     %{config: config, released: entries} = state
-    keeper = self()
-    {:ok, pid} = Task.start_link(fn -> release_later(keeper, Release.retry(config, entries)) end)
+    renewer = self()
+    {:ok, pid} = Task.start_link(fn -> release_later(renewer, Release.retry(config, entries)) end)
     %{state | releaser: {pid, entries}, released: []}
   end
 

@@ -1,9 +1,9 @@
-defmodule Quorate.Recovery do
+defmodule Quorate.Repair do
   @moduledoc false
   # Restores entries that are missing from the registry: memberships in both modes, and names in
   # `ap`. Creates a lease for each entry that needs one, and then registers the entries in batches.
   #
-  # A keeper runs one recovery at a time. Concurrent recoveries would take a name from each other's
+  # A renewer runs one recovery at a time. Concurrent recoveries would take a name from each other's
   # leases, which would invalidate its fencing token and stop the process.
 
   alias Quorate.{Client, Entry, JSON, Owner}
@@ -14,21 +14,21 @@ defmodule Quorate.Recovery do
   @batch_bytes 512 * 1024
 
   @doc """
-  Sends the keeper the same outcomes as `Quorate.Renewal.run/3`, or `{:rejected, entry, why}`. Exits
+  Sends the renewer the same outcomes as `Quorate.Renewal.run/3`, or `{:rejected, entry, why}`. Exits
   if no server responds, because the list of entries may be outdated when the outage ends.
   """
-  def run(config, entries, keeper) do
+  def run(config, entries, renewer) do
     for entries <- entries |> Enum.sort_by(&(not Entry.name?(&1))) |> batches() do
       options = [max_concurrency: 16, timeout: :infinity]
 
       prepared =
         entries
         |> Task.async_stream(&{&1, prepare(config, &1)}, options)
-        |> Enum.flat_map(fn {:ok, result} -> ready(result, keeper) end)
+        |> Enum.flat_map(fn {:ok, result} -> ready(result, renewer) end)
 
       {original, leased} = Enum.unzip(prepared)
       outcomes = Enum.zip(original, register(config, Enum.map(leased, &{&1, nil})))
-      send(keeper, {:outcomes, outcomes})
+      send(renewer, {:outcomes, outcomes})
       withdraw(config, for({entry, {:lost, _, _}} <- outcomes, do: entry))
     end
   end
@@ -67,8 +67,8 @@ defmodule Quorate.Recovery do
   defp ready({_, {:ok, _has_twin}}, _), do: []
   defp ready({_, {:error, {:unavailable, _}}}, _), do: exit({:shutdown, :unavailable})
 
-  defp ready({original, {:error, {:refused, why}}}, keeper) do
-    send(keeper, {:outcomes, [{original, {:rejected, original, why}}]})
+  defp ready({original, {:error, {:refused, why}}}, renewer) do
+    send(renewer, {:outcomes, [{original, {:rejected, original, why}}]})
     []
   end
 

@@ -1,4 +1,4 @@
-defmodule Quorate.Access do
+defmodule Quorate.Reload do
   @moduledoc false
   # Access tokens and certificates that follow their files (protocol H8). A file is read whenever it
   # is used. If it has become unreadable or invalid, the client logs one warning, and keeps the
