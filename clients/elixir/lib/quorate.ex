@@ -69,20 +69,16 @@ defmodule Quorate do
   membership that it was registering or releasing then stays listed for up to the `:ttl`.
   """
 
-  alias Quorate.{
-    Client,
-    Entry,
-    Guard,
-    Renewer,
-    Limiter,
-    Log,
-    Meta,
-    Name,
-    Owner,
-    Record,
-    Release,
-    Watcher
-  }
+  # The internals, in reading order. Each of these modules introduces its own parts.
+  #
+  # - `Key`, `Name`, `ClientConfig`: the client that a key refers to, and the name's encoding.
+  # - `Client`: requests and failover. They run in the caller, within the bounds of `Limiter`.
+  # - `Entry`, `Renewer`: the entries of local processes, and the process that keeps them alive.
+  # - `Validity`, `Guard`: a name's deadline, and the process that enforces it.
+  # - `Watcher`, `Feed`: watches, and the streams that they share.
+
+  alias Quorate.{Client, ClientConfig, Clock, Entry, Key, Limiter, Log, Meta, Name, Owner}
+  alias Quorate.{ProcessTree, Record, Release, Renewer, Watcher}
 
   @typedoc """
   A name or a group, which can be any term. The registry stores strings unchanged, and encodes other
@@ -121,7 +117,7 @@ defmodule Quorate do
   @doc "Returns a child specification. List the client before the processes that use it."
   def child_spec(options) do
     # A supervisor logs the arguments of a child that fails.
-    options = options |> Client.validate!() |> Client.hide_secrets()
+    options = options |> ClientConfig.validate!() |> ClientConfig.hide_secrets()
     %{Renewer.child_spec(options) | id: Keyword.get(options, :name, __MODULE__)}
   end
 
@@ -140,20 +136,21 @@ defmodule Quorate do
     {config, name, text} = split(key)
     meta = Meta.normalize!(Keyword.validate!(options, meta: %{})[:meta])
 
-    with nil <- local(config, text),
+    with nil <- local_owner(config, text),
          :ok <- claim(config, %Entry{key: {:name, text}, pid: pid, name: name, meta: meta}) do
       :yes
     else
       pid when is_pid(pid) -> :no
       {:taken, _} -> :no
-      {:error, reason} -> failed(reason)
+      {:error, reason} -> fail!(reason)
     end
   end
 
   def register_name(key, pid, _options) when is_pid(pid) do
     raise ArgumentError,
           "#{inspect(pid)} runs on #{node(pid)}, and only that node can stop it in a partition. " <>
-            "Register it there: :erpc.call(node(pid), Quorate, :register_name, [#{inspect(key)}, pid])"
+            "Register it there: " <>
+            ":erpc.call(node(pid), Quorate, :register_name, [#{inspect(key)}, pid])"
   end
 
   @doc """
@@ -177,14 +174,14 @@ defmodule Quorate do
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
     {config, _, text} = split(key)
-    owner = local(config, text) || owner(key)
+    owner = local_owner(config, text) || owner(key)
     if is_pid(owner), do: owner, else: :undefined
   end
 
   # In `ap`, a process keeps its name even while the entry is missing from the registry.
-  defp local(%{mode: :cp}, _text), do: nil
+  defp local_owner(%{mode: :cp}, _text), do: nil
 
-  defp local(config, text) do
+  defp local_owner(config, text) do
     entry = Renewer.find(config.name, {:name, text})
     if entry && not entry.lost && Process.alive?(entry.pid), do: entry.pid
   end
@@ -193,8 +190,12 @@ defmodule Quorate do
   @spec send(key, any) :: pid
   def send(key, message) do
     case whereis_name(key) do
-      :undefined -> exit({:badarg, {key, message}})
-      pid -> Kernel.send(pid, message) && pid
+      :undefined ->
+        exit({:badarg, {key, message}})
+
+      pid ->
+        Kernel.send(pid, message)
+        pid
     end
   end
 
@@ -204,14 +205,16 @@ defmodule Quorate do
   """
   @spec publish(key, any) :: non_neg_integer
   def publish(key, message) do
-    length(for {pid, _} when is_pid(pid) <- members(key), do: Kernel.send(pid, message))
+    recipients = for {member, _meta} <- members(key), is_pid(member), do: member
+    Enum.each(recipients, &Kernel.send(&1, message))
+    length(recipients)
   end
 
   @doc "Returns the owner of a name according to the registry, or `nil`."
   @spec owner(key) :: owner | nil
   def owner(key) do
     {config, _, name} = split(key)
-    config |> Limiter.run(fn -> Entry.owner(config, name) end) |> result()
+    config |> Limiter.run(fn -> Entry.owner(config, name) end) |> unwrap!()
   end
 
   @doc """
@@ -222,7 +225,7 @@ defmodule Quorate do
   def lookup(key, options \\ []) do
     {config, _, name} = split(key)
     options = Keyword.validate!(options, [:timeout])
-    config |> within(options[:timeout], &Record.get(&1, name)) |> result()
+    config |> within(options[:timeout], &Record.get(&1, name)) |> unwrap!()
   end
 
   @doc """
@@ -246,7 +249,7 @@ defmodule Quorate do
     case within(config, options[:timeout], &Record.put(&1, name, body, options[:if_match])) do
       {:ok, entry} -> {:ok, entry}
       :conflict -> {:error, :conflict}
-      {:error, reason} -> failed(reason)
+      {:error, reason} -> fail!(reason)
     end
   end
 
@@ -266,13 +269,13 @@ defmodule Quorate do
       :ok
     else
       :stale ->
-        failed({:unknown, "the registration changed during the write; set the metadata again"})
+        fail!({:unknown, "the registration changed during the write; set the metadata again"})
 
       :missing when config.mode == :ap ->
-        failed({:unavailable, "the server does not list the name; try again after a renewal"})
+        fail!({:unavailable, "the server does not list the name; try again after a renewal"})
 
       {:error, reason} ->
-        failed(reason)
+        fail!(reason)
 
       _not_held ->
         {:error, :not_owner}
@@ -305,7 +308,7 @@ defmodule Quorate do
 
   defp valid_token(config, key) do
     entry = Renewer.find(config.name, key)
-    if entry && Renewer.valid?(config, entry), do: Record.token(config, entry.token)
+    if entry && Entry.valid?(config, entry), do: Record.token(config, entry.token)
   end
 
   @doc """
@@ -327,11 +330,12 @@ defmodule Quorate do
     {config, name, group} = split(key)
     defaults = [meta: %{}, member: Owner.text(self()), defer: config.mode == :ap, rejoin: true]
     options = options |> Keyword.validate!(defaults) |> Map.new()
-    key = {:member, group, options.member, self()}
-    known = Renewer.begin_write(config.name, key)
-    check_join(config, known, options)
 
-    entry = known || %Entry{key: key, pid: self(), name: name, rejoin: options.rejoin}
+    # A process that has joined before keeps its entry and its lease.
+    entry_key = {:member, group, options.member, self()}
+    known = Renewer.begin_write(config.name, entry_key)
+    check_join!(config, known, options)
+    entry = known || %Entry{key: entry_key, pid: self(), name: name, rejoin: options.rejoin}
     entry = %{entry | meta: Meta.normalize!(options.meta)}
 
     # A supervisor starts its children in turn, so only the first one waits for the timeout.
@@ -343,11 +347,11 @@ defmodule Quorate do
     case result do
       :ok -> :ok
       {:error, {:unavailable, why}} when options.defer -> defer(config, entry, why)
-      {:error, reason} -> failed(reason)
+      {:error, reason} -> fail!(reason)
     end
   end
 
-  defp check_join(config, known, options) do
+  defp check_join!(config, known, options) do
     cond do
       not (is_binary(options.member) and String.valid?(options.member)) ->
         raise ArgumentError, "Quorate: member has to be a string, not #{inspect(options.member)}"
@@ -386,7 +390,10 @@ defmodule Quorate do
   from an unsure server; see `fetch_members/1`.
   """
   @spec members(key) :: [{owner, map}]
-  def members(key), do: key |> fetch_members() |> elem(1)
+  def members(key) do
+    {_certainty, members} = fetch_members(key)
+    members
+  end
 
   @doc """
   Like `members/1`, but also returns whether the list is complete. `:unsure` occurs only in `ap`,
@@ -395,7 +402,7 @@ defmodule Quorate do
   @spec fetch_members(key) :: {:sure | :unsure, [{owner, map}]}
   def fetch_members(key) do
     {config, _, group} = split(key)
-    {certainty, members} = result(Limiter.run(config, fn -> Entry.members(config, group) end))
+    {certainty, members} = unwrap!(Limiter.run(config, fn -> Entry.members(config, group) end))
     Client.note_list(config, key, certainty)
     {certainty, members}
   end
@@ -456,9 +463,9 @@ defmodule Quorate do
   @spec stop_child(pid, term, timeout | :brutal_kill, name: name) :: :ok
   def stop_child(pid, reason, shutdown, options \\ []) do
     [name: name] = Keyword.validate!(options, name: pid)
+
     # The ttl only bounds the wait for processes that hang in native code.
-    tree = %{pid: pid, workers: [], renewer: nil, ttl: 10_000}
-    Guard.shut_down(tree, reason, shutdown, name)
+    ProcessTree.shut_down(%ProcessTree{pid: pid, ttl: 10_000}, reason, shutdown, name)
     :ok
   end
 
@@ -480,43 +487,48 @@ defmodule Quorate do
   @spec release_slot(slot :: term) :: :ok
   defdelegate release_slot(slot), to: Renewer
 
+  # Registers an entry in the calling process, and then hands it over to the renewer.
   defp claim(config, entry) do
     with {:ok, entry} <- Limiter.run(config, fn -> Entry.claim(config, entry) end),
          do: Renewer.keep(config.name, entry)
   end
 
+  # Tries to release the entries before returning, and leaves any that remain to the renewer.
   defp forget(config, key) do
-    with [_ | _] = entries <- Renewer.forget(config.name, key) do
-      options = [queued_at: System.monotonic_time(:millisecond)]
+    entries = Renewer.forget(config.name, key)
+
+    if entries != [] do
+      options = [queued_at: Clock.monotonic()]
 
       case Limiter.run(config, fn -> Release.run(config, entries, options) end) do
         {:error, _not_sent} -> Renewer.release_later(config.name, entries)
-        left -> Renewer.release_later(config.name, left)
+        unreleased -> Renewer.release_later(config.name, unreleased)
       end
     end
 
     :ok
   end
 
+  # Calls `fun` with a config whose timeout is what remains of `timeout` after the limiter's queue.
   defp within(config, nil, fun), do: Limiter.run(config, fn -> fun.(config) end)
 
   defp within(config, timeout, fun) when is_integer(timeout) and timeout > 0 do
-    deadline = System.monotonic_time(:millisecond) + timeout
+    deadline = Clock.monotonic() + timeout
 
     Limiter.run(%{config | queue_timeout: timeout}, fn ->
-      fun.(%{config | timeout: max(deadline - System.monotonic_time(:millisecond), 1)})
+      fun.(%{config | timeout: max(Clock.time_left(deadline), 1)})
     end)
   end
 
   # Returns the client's config, the name as a term, and the name as encoded for the registry.
   @doc false
   def split(key) do
-    {config, name} = Client.split(key)
+    {config, name} = Key.split(key)
     {config, name, Name.text(name)}
   end
 
-  defp result({:ok, value}), do: value
-  defp result({:error, reason}), do: failed(reason)
+  defp unwrap!({:ok, value}), do: value
+  defp unwrap!({:error, reason}), do: fail!(reason)
 
-  defp failed({kind, why}), do: exit({:quorate, kind, why})
+  defp fail!({kind, why}), do: exit({:quorate, kind, why})
 end

@@ -114,7 +114,7 @@ defmodule GroupsTest do
     await_members(group, [])
     for at <- 1..5, do: Quorate.join(group, member: "m#{at}")
     feed = :sys.get_state(watch).feed
-    until(fn -> length(Quorate.View.entries(:sys.get_state(feed).newest)) == 5 end)
+    until(fn -> length(Quorate.View.entries(:sys.get_state(feed).watchers.newest)) == 5 end)
     refute_received _
     Quorate.watch_next(watch)
     assert_receive {:quorate, :members, _, members}, 30_000

@@ -46,14 +46,14 @@ defmodule RecoveryTest do
     {:ok, _} = Quorate.watch(:owner, {client, name})
     assert_receive {:quorate, :members, _, [{"alice", _}]}, 30_000
     assert_receive {:quorate, :owner, _, ^pid}, 30_000
-    former = :sys.get_state(client).entries
+    former = :sys.get_state(client).bindings.entries
 
     # Simulate a suspend that only the client's clock has seen.
     age = fn {key, %{renewed: {monotonic, wall}} = entry} ->
       {key, %{entry | renewed: {monotonic - 60_000, wall}}}
     end
 
-    :sys.replace_state(client, &%{&1 | entries: Map.new(&1.entries, age)})
+    :sys.replace_state(client, &put_in(&1.bindings.entries, Map.new(&1.bindings.entries, age)))
     send(client, :renew)
 
     for {key, entry} <- former,

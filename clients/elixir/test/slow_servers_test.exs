@@ -37,7 +37,7 @@ defmodule SlowServersTest do
   test "a slow keep-alive goes to the other servers instead of probes" do
     stuck = delay("POST", :infinity)
     client = slow_client([stuck, stuck, stuck, delay("POST", 0)], 8_000)
-    {config, _name} = Quorate.Client.split({client, :any})
+    {config, _name} = Quorate.Key.split({client, :any})
 
     response = Quorate.Client.request(config, "POST", "/leases/keepalive?", %{leases: ["a"]})
     assert {:ok, 200, _, _} = response

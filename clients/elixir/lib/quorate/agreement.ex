@@ -2,15 +2,22 @@ defmodule Quorate.Agreement do
   @moduledoc false
   # Decides when a rejection that depends on one server's configuration is final (protocol H9).
   #
-  # An agreement maps each server to its latest result since the first such rejection:
-  # `{:rejected, response}`, `:disagrees` for any other response of the cluster, or `:silent`.
-  # Earlier results do not count: a server whose connection has just broken may be the only one
-  # that accepts the client.
+  # One server may lack a new access token that the others accept. So after such a rejection, a
+  # request asks each other server once, and the rejection counts only if no server disagrees.
 
-  alias Quorate.{HTTP, JSON, Servers}
+  alias Quorate.{JSON, Probes, Servers}
+
+  @type rejection :: %{server: Servers.server(), status: integer, body: map}
+
+  @typedoc """
+  The latest result of each server since the first rejection, or an empty map if none rejects the
+  client. Earlier results do not count, because a server whose connection has just broken may be the
+  only one that accepts the client. `:disagrees` stands for any other response of the cluster.
+  """
+  @type t :: %{Servers.server() => {:rejected, rejection} | :disagrees | :silent}
 
   @codes ~w(unauthorized forbidden unknown_host)
-  # How long a server has to show that it is alive after another server has rejected the client. A
+  # The ms in which a server has to show that it is alive after another has rejected the client. A
   # silent server must not hold back the error for a wrong access token.
   @confirm_timeout 2_000
 
@@ -19,21 +26,26 @@ defmodule Quorate.Agreement do
 
   @doc "Records a failed attempt, given the result of `Quorate.HTTP.request/7`."
   def record(agreement, server, response) do
-    agreement = Map.put(agreement, server, stance(response))
+    agreement = Map.put(agreement, server, stance(server, response))
     if rejection(agreement), do: agreement, else: %{}
   end
 
-  defp stance({:ok, status, _headers, text}) do
+  defp stance(server, {:ok, status, _headers, text}) do
     case JSON.decode(text) do
-      {:ok, %{"code" => code} = body} when code in @codes -> {:rejected, {status, body}}
-      {:ok, %{"code" => code}} when code != "wrong_cluster" -> :disagrees
-      _ -> :silent
+      {:ok, %{"code" => code} = body} when code in @codes ->
+        {:rejected, %{server: server, status: status, body: body}}
+
+      {:ok, %{"code" => code}} when code != "wrong_cluster" ->
+        :disagrees
+
+      _ ->
+        :silent
     end
   end
 
-  defp stance({_failure, _why}), do: :silent
+  defp stance(_server, {_failure, _why}), do: :silent
 
-  @doc "Returns `{server, status, body}` of a rejection, unless a server disagrees, or else `nil`."
+  @doc "Returns a rejection, or `nil` if there is none or a server disagrees."
   def undisputed(agreement),
     do: if(:disagrees not in Map.values(agreement), do: rejection(agreement))
 
@@ -44,7 +56,7 @@ defmodule Quorate.Agreement do
   end
 
   defp rejection(agreement) do
-    List.first(for {server, {:rejected, {status, body}}} <- agreement, do: {server, status, body})
+    List.first(for {_server, {:rejected, rejection}} <- agreement, do: rejection)
   end
 
   @doc """
@@ -56,8 +68,7 @@ defmodule Quorate.Agreement do
   def probe(_agreement, config, server, time_left) do
     timeout = time_left |> div(2) |> min(@confirm_timeout) |> max(1)
 
-    # Any response will do, so the path need not exist.
-    case HTTP.request(config, server, "GET", "/", "", timeout) do
+    case Probes.ping(config, server, timeout) do
       {:ok, _, _, _} -> :ok
       {_failure, why} -> {:not_sent, why}
     end

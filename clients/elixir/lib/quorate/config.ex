@@ -10,10 +10,41 @@ defmodule Quorate.Config do
 
   use GenServer
   require Logger
-  alias Quorate.{Log, Meta}
+  alias Quorate.{Clock, Log, Meta}
 
   @type value :: Quorate.meta() | nil
 
+  defmodule Update do
+    @moduledoc false
+    # One call of `update/3`. No write starts within `reserve` ms of the deadline, because a write
+    # that times out has an unknown outcome.
+
+    @type t :: %__MODULE__{
+            key: Quorate.key(),
+            fun: (map | nil -> map),
+            default: map | nil,
+            timeout: pos_integer,
+            deadline: Clock.monotonic(),
+            reserve: non_neg_integer
+          }
+    @enforce_keys [:key, :fun, :default, :timeout, :deadline, :reserve]
+    defstruct @enforce_keys
+  end
+
+  defmodule State do
+    @moduledoc false
+    # The state of a local copy. `waiters` has the callers of `await_change/3` by their monitors,
+    # each with the value that it knows. A waiter leaves as soon as another value arrives.
+
+    @type t :: %__MODULE__{
+            value: map | nil | :not_loaded,
+            waiters: %{reference => {GenServer.from(), known :: term}}
+          }
+    defstruct value: :not_loaded, waiters: %{}
+  end
+
+  # The bounds of the backoff between two attempts of an update, in ms.
+  @first_backoff 10
   @backoff_max 500
 
   @doc "Reads the value from the registry. Returns `nil` if there is none."
@@ -34,18 +65,25 @@ defmodule Quorate.Config do
   """
   @spec update(Quorate.key(), (value -> map), default: value, timeout: pos_integer) :: map
   def update(key, fun, options \\ []) when is_function(fun, 1) do
-    options = options |> Keyword.validate!(default: nil, timeout: 10_000) |> Map.new()
-    options = %{options | default: options.default && normalize!(options.default)}
+    options = Keyword.validate!(options, default: nil, timeout: 10_000)
+    default = options[:default] && normalize!(options[:default])
+    timeout = options[:timeout]
     client = Quorate.resolve(key)
 
     if client.mode != :cp do
       raise ArgumentError, "Quorate: compare-and-set is not atomic in ap; use mode: :cp to update"
     end
 
-    # Do not start a write this close to the deadline, because a timeout has an unknown outcome.
-    reserve = min(div(options.timeout, 4), client.timeout)
-    update = %{key: key, fun: fun, deadline: now() + options.timeout, reserve: reserve}
-    retry(Map.merge(options, update), 10)
+    update = %Update{
+      key: key,
+      fun: fun,
+      default: default,
+      timeout: timeout,
+      deadline: Clock.monotonic() + timeout,
+      reserve: min(div(timeout, 4), client.timeout)
+    }
+
+    retry(update, @first_backoff)
   end
 
   defp retry(update, backoff) do
@@ -62,7 +100,20 @@ defmodule Quorate.Config do
     end
   end
 
-  defp attempt(%{key: key} = update) do
+  # Returns the written value, or `{:retry, why}` if nothing was written.
+  defp attempt(update) do
+    entry = read(update)
+    write(update, entry, normalize!(update.fun.(entry.meta)))
+  catch
+    :exit, {:quorate, :unavailable, why} ->
+      Logger.warning(
+        "Quorate: the update of #{inspect(update.key)} is waiting for a server: #{why}"
+      )
+
+      {:retry, why}
+  end
+
+  defp read(%{key: key} = update) do
     absent = %{owner: "config", meta: update.default, revision: :absent, lease: nil}
     timeout = min(time_left(update), Quorate.resolve(key).timeout)
     entry = Quorate.lookup(key, timeout: timeout) || absent
@@ -72,21 +123,22 @@ defmodule Quorate.Config do
       exit({:quorate, :refused, why})
     end
 
-    value = normalize!(update.fun.(entry.meta))
+    entry
+  end
+
+  defp write(update, entry, value) do
     timeout = time_left(update)
 
-    with true <- timeout > update.reserve,
-         options = [if_match: entry.revision, timeout: timeout],
-         {:ok, written} <- Quorate.put(key, entry.owner, value, options) do
-      written.meta
+    if timeout > update.reserve do
+      options = [if_match: entry.revision, timeout: timeout]
+
+      case Quorate.put(update.key, entry.owner, value, options) do
+        {:ok, written} -> written.meta
+        {:error, :conflict} -> {:retry, "other writers kept changing it; try again"}
+      end
     else
-      false -> {:retry, "too little time was left for the write; set a longer :timeout"}
-      {:error, :conflict} -> {:retry, "other writers kept changing it; try again"}
+      {:retry, "too little time was left for the write; set a longer :timeout"}
     end
-  catch
-    :exit, {:quorate, :unavailable, why} ->
-      Logger.warning("Quorate: the update of #{inspect(key)} is waiting for a server: #{why}")
-      {:retry, why}
   end
 
   # A function that writes atom keys usually reads them too, and then misses the stored value. For
@@ -110,8 +162,9 @@ defmodule Quorate.Config do
   defp check_keys!(list) when is_list(list), do: Enum.each(list, &check_keys!/1)
   defp check_keys!(_other), do: :ok
 
-  defp time_left(update), do: max(update.deadline - now(), 1)
-  defp now, do: System.monotonic_time(:millisecond)
+  defp time_left(update), do: max(Clock.time_left(update.deadline), 1)
+
+  ## The local copy
 
   @doc false
   def child_spec(options),
@@ -150,7 +203,7 @@ defmodule Quorate.Config do
   def init(key) do
     %{client: client, name: name} = Quorate.resolve(key)
     {:ok, _} = Quorate.watch(:entries, {client, name: name})
-    {:ok, %{value: :not_loaded, waiters: %{}}}
+    {:ok, %State{}}
   end
 
   @impl true
@@ -182,6 +235,7 @@ defmodule Quorate.Config do
     {:noreply, state}
   end
 
+  # The waiter may be gone, because the timer of its timeout is not cancelled.
   defp reply(state, monitor, result) do
     Process.demonitor(monitor)
     {waiter, state} = pop_in(state.waiters[monitor])

@@ -4,35 +4,95 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Renewer, Owner}
+  alias Quorate.{Client, Clock, Owner, Renewer, Validity}
 
-  # - `name`: the name as the user's term.
-  # - `token`: the fencing token, or nil while the entry is missing from the registry.
-  # - `digest`: the digest in a keep-alive response that confirms the fencing token.
-  # - `renewed`: when the last such keep-alive was sent.
-  # - `revision`: the revision of the last acknowledged write, which wrote `meta`.
-  # - `meta_digest`: the digest in a keep-alive response that confirms the revision.
-  # - `writing_since`: when the application began a write that has not been acknowledged.
-  # - `release_failed_at`: when a release of the entry first failed.
-  # - `former`: the previous leases, newest first.
-  # - `former_grants`: the previous fencing tokens as `{lease, token}`, newest first.
-  # - `lost`: true if the name is permanently lost.
-  # - `records`: the conflict records to acknowledge.
-  # - `rejoin`: false for a membership whose loss stops its process.
-  # - `deferred`: true if the process joined while no server was responding.
-  # - `rejection`: the last logged reason why the registry rejected the entry.
-  defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
-              [:revision, :meta_digest, :writing_since, :release_failed_at] ++
-              [meta: %{}, former: [], former_grants: [], lost: false, records: []] ++
-              [rejoin: true, deferred: false, rejection: nil]
+  @typedoc "A name, or one process's membership. The strings are encoded for the registry."
+  @type key :: {:name, String.t()} | {:member, group :: String.t(), member :: String.t(), pid}
 
+  @typedoc """
+  Until it is released, an entry with a fencing token has a lease. An entry that is `lost` has no
+  fencing token, and is never registered again.
+
+  The options of the application:
+
+  - `name`: the name or group as the user's term.
+  - `rejoin`: false for a membership whose loss stops its process.
+
+  The registration:
+
+  - `token`: the fencing token, or `nil` while the entry is missing from the registry.
+  - `digest`: the digest in a keep-alive response that confirms the fencing token.
+  - `renewed`: the instant at which the last such keep-alive was sent; see `Quorate.Validity`.
+  - `former`: the previous leases, newest first.
+  - `former_grants`: the previous fencing tokens as `{lease, token}`, newest first.
+  - `deferred`: true if the process joined while no server was responding.
+  - `rejection`: the last logged reason why the registry rejected the entry.
+
+  The metadata:
+
+  - `revision`: the revision of the last acknowledged write, which wrote `meta`.
+  - `meta_digest`: the digest in a keep-alive response that confirms the revision.
+  - `writing_since`: the start of a write of the application that has not been acknowledged.
+
+  Loss and release:
+
+  - `guard`, `monitor`: set by `Quorate.Renewer.Bindings`.
+  - `lost`: true if the name is permanently lost.
+  - `records`: the ids of the conflict records to acknowledge.
+  - `release_failed_at`: the time at which a release of the entry first failed.
+  """
+  @type t :: %__MODULE__{
+          key: key,
+          pid: pid,
+          name: Quorate.name(),
+          meta: map,
+          rejoin: boolean,
+          lease: String.t() | nil,
+          token: String.t() | nil,
+          digest: String.t() | nil,
+          renewed: Clock.instant() | nil,
+          former: [String.t()],
+          former_grants: [{String.t(), String.t()}],
+          deferred: boolean,
+          rejection: String.t() | nil,
+          revision: String.t() | nil,
+          meta_digest: String.t() | nil,
+          writing_since: Clock.instant() | nil,
+          guard: pid | nil,
+          monitor: reference | nil,
+          lost: boolean,
+          records: [String.t()],
+          release_failed_at: Clock.monotonic() | nil
+        }
+  @enforce_keys [:key, :pid, :name]
+  defstruct @enforce_keys ++
+              [meta: %{}, rejoin: true] ++
+              [lease: nil, token: nil, digest: nil, renewed: nil, former: [], former_grants: []] ++
+              [deferred: false, rejection: nil] ++
+              [revision: nil, meta_digest: nil, writing_since: nil] ++
+              [guard: nil, monitor: nil, lost: false, records: [], release_failed_at: nil]
+
+  # The number of former leases, and of former fencing tokens, that an entry remembers.
   @former_max 16
 
-  @doc "Returns whether the key is `{:name, name}`, and not `{:member, group, member, pid}`."
-  def name?(entry), do: elem(entry.key, 0) == :name
+  ## The state of an entry
+
+  def name?(entry), do: match?({:name, _name}, entry.key)
 
   @doc "Returns whether the entry's process has to be stopped when the entry is lost."
   def guarded?(entry), do: name?(entry) or not entry.rejoin
+
+  @doc "Returns whether the entry is lost when its lease is. Any other entry gets a new lease."
+  def lost_with_lease?(config, entry), do: config.mode == :cp and guarded?(entry)
+
+  @doc "Returns whether the entry has a fencing token and a lease that was renewed in time."
+  def valid?(config, entry), do: entry.token != nil and not expired?(config, entry)
+
+  @doc "Returns whether the renewer still renews and repairs the entry."
+  def kept?(config, entry),
+    do: if(lost_with_lease?(config, entry), do: valid?(config, entry), else: not entry.lost)
+
+  defp expired?(config, entry), do: Validity.expired?(Validity.of(config, entry))
 
   @doc "Returns the current and former leases."
   def leases(entry), do: List.wrap(entry.lease) ++ entry.former
@@ -75,6 +135,12 @@ defmodule Quorate.Entry do
     %{without_token(entry) | lease: nil, former: Enum.take(leases(entry), @former_max)}
   end
 
+  @doc "Stops using an overdue `ap` lease, because it may have expired at only some servers."
+  def without_expired_lease(config, entry),
+    do: if(config.mode == :ap and expired?(config, entry), do: without_lease(entry), else: entry)
+
+  ## Requests
+
   @doc "Returns `{:ok, entry}` with a lease, which is new if the entry had none."
   def with_lease(config, %{lease: nil} = entry) do
     renewed = Clock.now()
@@ -93,10 +159,14 @@ defmodule Quorate.Entry do
   """
   def claim(config, %{lease: nil} = entry) do
     with {:ok, entry} <- with_lease(config, entry) do
-      with other when elem(other, 0) != :ok <- put(config, entry, "") do
+      case put(config, entry, "") do
+        {:ok, registered} ->
+          {:ok, registered}
+
         # The write may have been applied despite the error, so release it in the background.
-        Renewer.release_later(config.name, [%{entry | former: []}])
-        other
+        failure ->
+          Renewer.release_later(config.name, [%{entry | former: []}])
+          failure
       end
     end
   end
@@ -108,6 +178,7 @@ defmodule Quorate.Entry do
     end
   end
 
+  # `condition` is empty, or the query parameter with the fencing token that the write replaces.
   defp put(config, entry, condition) do
     case Client.call(config, "PUT", path(entry.key) <> "?" <> condition, body(entry)) do
       {:ok, status, %{"token" => _} = json} when status in [200, 201] ->
@@ -159,7 +230,7 @@ defmodule Quorate.Entry do
   def twin?(config, entry) do
     case Client.call(config, "GET", path(entry.key) <> "?") do
       {:ok, 200, %{"lease" => lease, "token" => token}} ->
-        is_older = Enum.any?(grants(entry), &(order(token) < order(elem(&1, 1))))
+        is_older = Enum.any?(grants(entry), fn {_lease, own} -> order(token) < order(own) end)
         {:ok, lease != nil and lease not in leases(entry) and not is_older}
 
       {:ok, 404, %{"code" => "not_found"}} ->
@@ -174,18 +245,20 @@ defmodule Quorate.Entry do
   # timestamp. The decimal fencing tokens of `cp` keep their order when parsed in the same way.
   defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
-  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`."
+  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`, which is sure only if all pages are."
   def members(config, group, cursor \\ "") do
     path = "/groups/#{encode(group)}/members?limit=1000&#{cursor}"
 
-    with {:ok, 200, %{"members" => page, "next" => next}, from} <- Client.read_sure(config, path),
+    with {:ok, 200, %{"members" => page, "next" => next}, origin} <-
+           Client.read_sure(config, path),
          {:ok, {certainty, rest}} <- members_after(config, group, next) do
       page =
         for %{"member" => text, "meta" => meta} <- page,
             member = Owner.parse(text),
             do: {member, meta}
 
-      {:ok, {if(Client.sure?(from), do: certainty, else: :unsure), page ++ rest}}
+      certainty = if origin.standing == :sure, do: certainty, else: :unsure
+      {:ok, {certainty, page ++ rest}}
     else
       other -> Client.failure(other)
     end
@@ -198,5 +271,6 @@ defmodule Quorate.Entry do
   def path({:name, name}), do: "/names/#{encode(name)}"
   def path({:member, group, member, _}), do: "/groups/#{encode(group)}/members/#{encode(member)}"
 
+  @doc "Escapes a path segment or a query value."
   def encode(text), do: URI.encode(text, &URI.char_unreserved?/1)
 end

@@ -3,56 +3,48 @@ defmodule Quorate.Feed do
   # One event stream, which all of a client's watchers of the same topic share. A server allows only
   # a few thousand streams, and a node may have a watcher for each of its users.
   #
-  # - Each stream starts with the complete state, and updates a `Quorate.View`. The feed never
-  #   resumes from a position, so it stays correct even after the cluster was restored from a backup
-  #   or recreated.
-  # - An event only updates the view. Building a value takes time in proportion to the whole view,
-  #   so the feed then reads events for at least as long before it builds the next value.
-  # - A feed that finds no server logs why, once for each outage.
-  # - The feed exits with its last watcher, or with `{:shutdown, rejection}` if the servers reject it.
+  # The feed opens a stream, applies its events to a `Quorate.View`, and publishes each complete
+  # view to the watchers. If the stream fails, the feed opens another one.
+  #
+  # - Each stream starts with the complete state. The feed never resumes from a position, so it
+  #   stays correct even after the cluster was restored from a backup or recreated.
+  # - The feed exits with its last watcher, or with `{:shutdown, rejection}` if the servers reject
+  #   the watch.
 
   use GenServer
-  alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Log, Owner, Record, Servers, View}
+  alias Quorate.{ClientConfig, Clock, Response, Search, Servers, View}
+  alias Quorate.Feed.{Connection, Outage, Topic, Watchers}
 
-  # The server sends an event or a heartbeat every 5 s.
-  @quiet_max 12_000
+  @typedoc """
+  - `key`: the topic as its first watcher wrote it, for the log.
+  - `connection`: the stream. While there is none, exactly one `:open` message is on its way.
+  - `outage`: the failures since the feed last worked.
+  - `view`: the state of the current stream, which is incomplete until it is `synced`.
+  - `held_since`: the time since which the view retains entries that an unsure server lacks.
+  - `watchers`: the watchers, and the last complete view, which outlasts a broken stream.
+  """
+  @type t :: %__MODULE__{
+          config: ClientConfig.t(),
+          topic: Topic.t(),
+          key: Quorate.key(),
+          connection: Connection.t(),
+          outage: Outage.t(),
+          view: View.t(),
+          held_since: Clock.monotonic() | nil,
+          watchers: Watchers.t()
+        }
+  @enforce_keys [:config, :topic, :key, :watchers]
+  defstruct @enforce_keys ++
+              [connection: %Connection{}, outage: %Outage{}, view: %View{}, held_since: nil]
+
+  # The interval in ms at which a feed with an unsure server checks for a better one.
   @unsure_interval 250
-
-  # `topic` has the `subject`, the `filters` and `hold_max`. `key` names the topic in the log.
-  @enforce_keys [:config, :topic, :key]
-  defstruct [
-    :config,
-    :topic,
-    :key,
-    server: nil,
-    # The server that the client preferred when `server` was last found to work.
-    confirmed_at: nil,
-    stream: nil,
-    buffer: "",
-    # When the stream counts as dead.
-    deadline: nil,
-    # The number of streams that have failed since the last complete view.
-    failures: 0,
-    has_warned: false,
-    # When the servers began to reject the watch.
-    rejected_at: nil,
-    view: %View{},
-    # When the view began to retain missing entries.
-    held_since: nil,
-    # The last complete view, which outlasts a broken stream, and its number.
-    newest: nil,
-    version: 0,
-    watcher_count: 0,
-    # The watchers that wait for a later view than `newest`, and those that wait for `newest`.
-    waiting: MapSet.new(),
-    due: MapSet.new(),
-    # True while it is too early to build the next value.
-    pausing: false
-  ]
+  @reopen_delay_max 500
 
   @doc "Starts a feed with its first watcher, and returns its pid."
   def start(config, topic, key, watcher) do
-    state = %__MODULE__{config: config, topic: topic, key: key}
+    watchers = %Watchers{config: config, topic: topic}
+    state = %__MODULE__{config: config, topic: topic, key: key, watchers: watchers}
     {:ok, feed} = GenServer.start(__MODULE__, {state, watcher})
     feed
   end
@@ -69,121 +61,77 @@ defmodule Quorate.Feed do
   @impl true
   def init({state, watcher}) do
     send(self(), :open)
-    {:ok, add_watcher(state, watcher)}
+    {:ok, update_in(state.watchers, &Watchers.add(&1, watcher))}
   end
 
   @impl true
-  def handle_cast({:subscribe, watcher}, state), do: wait(add_watcher(state, watcher))
+  def handle_cast({:subscribe, watcher}, state),
+    do: wait(update_in(state.watchers, &Watchers.add(&1, watcher)))
+
+  # A new watcher does not begin with the view of a broken stream, which may be very old.
+  def handle_cast({:request, watcher, nil}, %{view: %{synced: false}} = state),
+    do: wait(serve_later(state, watcher))
 
   def handle_cast({:request, watcher, nil}, state) do
-    # A new watcher does not begin with the view of a broken stream, which may be very old.
-    with true <- state.view.synced, {:ok, state} <- confirm_server(state) do
-      wait(serve_now(state, watcher))
-    else
-      false -> wait(serve_later(state, watcher))
+    case Connection.confirm_server(state.connection, state.config) do
+      {:ok, connection} -> wait(serve_now(%{state | connection: connection}, watcher))
       {:error, why} -> fail_over(serve_later(state, watcher), why)
     end
   end
 
   def handle_cast({:request, watcher, known}, state) do
-    if known < state.version,
+    if known < state.watchers.version,
       do: wait(serve_now(state, watcher)),
       else: wait(serve_later(state, watcher))
   end
 
+  defp serve_now(state, watcher), do: update_in(state.watchers, &Watchers.serve_now(&1, watcher))
+
+  defp serve_later(state, watcher),
+    do: update_in(state.watchers, &Watchers.serve_later(&1, watcher))
+
   @impl true
-  def handle_info({:DOWN, _, :process, _, _}, %{watcher_count: 1} = state),
+  def handle_info({:DOWN, _, :process, _watcher, _}, %{watchers: %{count: 1}} = state),
     do: {:stop, :normal, state}
 
-  def handle_info({:DOWN, _, :process, watcher, _}, state) do
-    waiting = MapSet.delete(state.waiting, watcher)
-    wait(%{state | watcher_count: state.watcher_count - 1, waiting: waiting})
-  end
+  def handle_info({:DOWN, _, :process, watcher, _}, state),
+    do: wait(update_in(state.watchers, &Watchers.remove(&1, watcher)))
 
   def handle_info(:open, state), do: open(state)
-  def handle_info(:resume, state), do: wait(deliver(%{state | pausing: false}))
-  def handle_info(:timeout, state), do: wait(state)
+  def handle_info(:resume, state), do: wait(update_in(state.watchers, &Watchers.resume/1))
 
-  def handle_info({kind, socket, data}, %{stream: {_, socket}} = state)
-      when kind in [:tcp, :ssl] do
-    {events, buffer} = split(state.buffer, data)
-    state = %{state | buffer: buffer, deadline: now() + @quiet_max}
-
-    case Enum.reduce_while(events, {:ok, state}, &take/2) do
-      {:ok, state} -> listen(if(events == [], do: state, else: report(state)))
-      {:resync, state} -> reopen(report(state))
-      {{:failed, why}, state} -> fail_over(report(state), why)
-    end
-  end
-
-  def handle_info(message, %{stream: {_, socket}} = state) when elem(message, 1) == socket,
-    do: fail_over(state, "the stream has ended")
-
-  # Ignore leftover messages from a closed stream.
-  def handle_info(_, state), do: wait(state)
-
-  defp add_watcher(state, watcher) do
-    Process.monitor(watcher)
-    %{state | watcher_count: state.watcher_count + 1}
-  end
-
-  defp serve_now(state, watcher), do: deliver(%{state | due: MapSet.put(state.due, watcher)})
-  defp serve_later(state, watcher), do: %{state | waiting: MapSet.put(state.waiting, watcher)}
-
-  # If the client has failed over, the stream's server may be silent, and a new watcher must not
-  # wait for `@quiet_max`. A stream that works is kept, because there may be no room for another.
-  defp confirm_server(%{config: config} = state) do
-    preferred = List.first(Servers.list(config))
-
-    if preferred in [state.server, state.confirmed_at] do
-      {:ok, state}
-    else
-      path = "/leases?limit=1"
-      response = HTTP.request(config, state.server, "GET", path, "", div(config.timeout, 2))
-
-      with {:ok, _, _, _} <- Client.classify(response),
-           do: {:ok, %{state | confirmed_at: preferred}}
+  def handle_info(message, state) do
+    case Connection.handle_message(state.connection, message) do
+      {:events, [], connection} -> listen(%{state | connection: connection})
+      {:events, events, connection} -> apply_events(%{state | connection: connection}, events)
+      :closed -> fail_over(state, "the stream has ended")
+      # This is the `:timeout` of `wait/1`, or a leftover from a closed stream.
+      :unrelated -> wait(state)
     end
   end
 
   ## Opening a stream
 
-  defp open(%{config: config} = state) do
-    case Limiter.run(config, fn -> probe(config, state.topic.filters) end) do
-      {:ok, server} -> open_at(%{state | server: server, confirmed_at: server})
+  defp open(state) do
+    case Connection.find_server(state.config, state.topic) do
+      {:ok, server} -> open_at(state, server)
       {:error, {:refused, why}} -> rejected(state, why)
       {:error, {:unavailable, why}} -> reopen(warn(state, why))
     end
   end
 
-  # An ordinary read finds a working server, and returns the reason if the client lacks permission.
-  defp probe(config, [{kind, text} | others]) do
-    case Client.request(config, "GET", probe_path(kind, Entry.encode(text))) do
-      {:ok, status, body, from}
-      when status == 200 or :erlang.map_get("code", body) == "not_found" ->
-        if others == [], do: {:ok, from.server}, else: probe(config, others)
-
-      other ->
-        Client.failure(other)
-    end
-  end
-
-  defp probe_path(:name, name), do: "/names/#{name}?"
-  defp probe_path(:name_prefix, prefix), do: "/names?prefix=#{prefix}&limit=1&"
-  defp probe_path(:group, group), do: "/groups/#{group}/members?limit=1&"
-
-  defp open_at(%{config: config} = state) do
-    path = "/watch?initial=true&" <> URI.encode_query(state.topic.filters, :rfc3986)
-
-    case HTTP.open_stream(config, state.server, path, config.timeout) do
-      {:stream, stream} ->
-        listen(%{state | stream: stream, deadline: now() + config.timeout, rejected_at: nil})
+  defp open_at(state, server) do
+    case Connection.open(state.config, server, state.topic) do
+      {:ok, connection} ->
+        listen(%{state | connection: connection, outage: Outage.accepted(state.outage)})
 
       # A server that serves reads can still reject a stream, above all at its limit of streams.
-      response ->
-        case Client.classify(response) do
+      {:error, response} ->
+        state = %{state | connection: %Connection{server: server}}
+
+        case Response.classify(response) do
           {:error, why} -> fail_over(state, why)
-          {:ok, _status, problem, _health} -> rejected(state, Client.describe(problem))
+          {:ok, _status, problem, _headers} -> rejected(state, Response.describe(problem))
         end
     end
   end
@@ -191,42 +139,67 @@ defmodule Quorate.Feed do
   # A holder stops with its watch, so a watch that has worked keeps trying for as long as a lease
   # could (protocol H9).
   defp rejected(state, why) do
-    state = %{state | rejected_at: state.rejected_at || now()}
+    state = update_in(state.outage, &Outage.rejected/1)
+    has_worked = state.watchers.newest != nil
 
-    if state.newest != nil and now() - state.rejected_at < state.config.ttl,
+    if has_worked and Outage.rejected_for(state.outage) < state.config.ttl,
       do: reopen(warn(state, why)),
       else: {:stop, {:shutdown, {:quorate, :refused, why}}, state}
   end
 
-  # The end of a stream that has worked is ordinary, and so is the failure of one server of several.
-  defp fail_over(%{config: config} = state, why) do
-    Servers.avoid(config, state.server)
-    failures = if state.view.synced, do: 0, else: state.failures + 1
-    state = %{state | failures: failures}
+  defp fail_over(%{config: config, connection: %{server: server}} = state, why) do
+    Servers.avoid(config, server)
+
+    # The end of a stream that has worked is ordinary, and so is the failure of one of several
+    # servers. Neither is worth a warning.
+    failures = if state.view.synced, do: 0, else: state.outage.failures + 1
+    state = put_in(state.outage.failures, failures)
 
     if failures >= length(Servers.list(config)),
-      do: reopen(warn(state, "#{Servers.describe(state.server)}: #{why}")),
+      do: reopen(warn(state, "#{Servers.describe(server)}: #{why}")),
       else: reopen(state)
   end
 
   defp reopen(state) do
-    if state.stream, do: HTTP.close(state.stream)
-    state = %{state | stream: nil, buffer: "", view: View.restart(state.view), held_since: nil}
-    Process.send_after(self(), :open, :rand.uniform(500))
-    {:noreply, state}
+    connection = Connection.close(state.connection)
+    Process.send_after(self(), :open, :rand.uniform(@reopen_delay_max))
+    {:noreply, %{state | connection: connection, view: View.restart(state.view), held_since: nil}}
   end
 
-  defp warn(%{has_warned: true} = state, _why), do: state
-
-  defp warn(%{key: key} = state, why) do
-    Log.write(:warning, fn -> "the watch of #{inspect(key)} is waiting for a server: #{why}" end)
-    %{state | has_warned: true}
-  end
+  defp warn(state, why), do: update_in(state.outage, &Outage.warn_once(&1, state.key, why))
 
   ## Reading a stream
 
+  # Applies the events of one chunk, and publishes the view once for all of them.
+  defp apply_events(state, []), do: listen(publish(state))
+
+  defp apply_events(state, [event | rest]) do
+    case event do
+      {"resync", _data} when state.view.synced ->
+        reopen(publish(state))
+
+      {"stalled", _data} ->
+        fail_over(publish(state), "the server cannot reach a leader")
+
+      {_name, :error} ->
+        fail_over(publish(state), "an event is not JSON")
+
+      {name, {:ok, data}} ->
+        apply_events(%{state | view: View.update(state.view, name, data)}, rest)
+    end
+  end
+
+  defp publish(%{view: %{synced: false}} = state), do: state
+
+  defp publish(%{view: view} = state) do
+    outage = Outage.recovered(state.outage, state.key)
+    held_since = if view.missing != %{}, do: state.held_since || Clock.monotonic()
+    watchers = Watchers.publish(state.watchers, view)
+    %{state | outage: outage, held_since: held_since, watchers: watchers}
+  end
+
   defp listen(state) do
-    case HTTP.listen(state.stream) do
+    case Connection.listen(state.connection) do
       :ok -> wait(state)
       {:error, _} -> fail_over(state, "the stream has ended")
     end
@@ -234,103 +207,31 @@ defmodule Quorate.Feed do
 
   # Checks the feed's deadlines, and waits for the next message. Every message leads here, so that
   # the messages of many watchers cannot postpone a deadline.
-  defp wait(%{stream: nil} = state), do: {:noreply, state}
+  defp wait(%{connection: %{stream: nil}} = state), do: {:noreply, state}
 
-  defp wait(%{config: config} = state) do
-    left = state.deadline - now()
+  defp wait(%{config: config, connection: connection} = state) do
+    time_left = Clock.time_left(connection.deadline)
 
     cond do
-      left <= 0 ->
+      time_left == 0 ->
         fail_over(state, "the stream is silent; check that no proxy buffers it")
 
       hold_ended?(state) ->
-        wait(report(%{state | view: View.drop_missing(state.view)}))
+        wait(publish(%{state | view: View.drop_missing(state.view)}))
 
       not state.view.unsure ->
-        {:noreply, state, left}
+        {:noreply, state, time_left}
 
-      # While its server is unsure, the feed searches for a sure one and follows any client failover.
-      List.first(Servers.list(config)) != state.server ->
+      # While its server is unsure, the feed follows any failover of the client.
+      Servers.preferred(config) != connection.server ->
         reopen(state)
 
       true ->
-        Client.look_for_sure(config, state.server)
-        {:noreply, state, min(left, @unsure_interval)}
+        Search.start(config, %{server: connection.server, standing: :unsure})
+        {:noreply, state, min(time_left, @unsure_interval)}
     end
   end
 
-  defp hold_ended?(%{held_since: since, topic: %{hold_max: max}}),
-    do: since != nil and max != :infinity and now() - since >= max
-
-  # Returns the complete events as `{name, data}`, and the remaining bytes. Skips HTTP headers and
-  # heartbeats. The buffer is scanned only when a newline arrives, so long events stay cheap.
-  defp split(buffer, data) do
-    if String.contains?(data, "\n") do
-      {blocks, [rest]} = (buffer <> data) |> String.split("\n\n") |> Enum.split(-1)
-
-      events =
-        for block <- blocks,
-            lines = String.split(block, "\n"),
-            "event: " <> event <- lines,
-            "data: " <> text <- lines,
-            do: {event, JSON.decode(text)}
-
-      {events, rest}
-    else
-      {[], buffer <> data}
-    end
-  end
-
-  defp take({"resync", _}, {:ok, %{view: %{synced: true}} = state}), do: {:halt, {:resync, state}}
-
-  defp take({"stalled", _}, {:ok, state}),
-    do: {:halt, {{:failed, "the server cannot reach a leader"}, state}}
-
-  defp take({_, :error}, {:ok, state}), do: {:halt, {{:failed, "an event is not JSON"}, state}}
-
-  defp take({event, {:ok, data}}, {:ok, state}),
-    do: {:cont, {:ok, %{state | view: View.update(state.view, event, data)}}}
-
-  ## Sending values
-
-  # Makes the view the newest one, if it is complete.
-  defp report(%{view: %{synced: false}} = state), do: state
-
-  defp report(%{key: key, view: view} = state) do
-    if state.has_warned,
-      do: Log.write(:info, fn -> "the watch of #{inspect(key)} has a server again" end)
-
-    held_since = if view.missing != %{}, do: state.held_since || now()
-    state = %{state | held_since: held_since, failures: 0, has_warned: false}
-
-    due = MapSet.union(state.due, state.waiting)
-    deliver(%{state | newest: view, version: state.version + 1, due: due, waiting: MapSet.new()})
-  end
-
-  defp deliver(state) do
-    if state.pausing or Enum.empty?(state.due) do
-      state
-    else
-      {micros, :ok} = :timer.tc(fn -> send_newest(state) end)
-      pause = div(micros, 1_000)
-      if pause > 0, do: Process.send_after(self(), :resume, pause)
-      %{state | due: MapSet.new(), pausing: pause > 0}
-    end
-  end
-
-  defp send_newest(%{newest: view} = state) do
-    certainty = if view.unsure, do: :unsure, else: :sure
-    entries = for {_, entry} <- View.entries(view), do: entry
-    value = value(state.topic.subject, state.config, entries)
-    Enum.each(state.due, &send(&1, {:value, state.version, certainty, value}))
-  end
-
-  defp value(:owner, _config, entries), do: Enum.find_value(entries, &Owner.parse(&1["owner"]))
-
-  defp value(:members, _config, entries),
-    do: for(entry <- entries, member = Owner.parse(entry["member"]), do: {member, entry["meta"]})
-
-  defp value(:entries, config, entries), do: Enum.map(entries, &Record.parse(config, &1))
-
-  defp now, do: System.monotonic_time(:millisecond)
+  defp hold_ended?(%{held_since: since, topic: %{hold_max: hold_max}}),
+    do: since != nil and hold_max != :infinity and Clock.monotonic() - since >= hold_max
 end

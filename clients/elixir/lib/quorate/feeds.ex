@@ -7,6 +7,10 @@ defmodule Quorate.Feeds do
   use GenServer
   alias Quorate.Feed
 
+  @typedoc "The monitored feed of each topic. A feed stays listed until its exit is handled."
+  @type t :: %__MODULE__{by_topic: %{Feed.Topic.t() => pid}}
+  defstruct by_topic: %{}
+
   def start_link, do: GenServer.start_link(__MODULE__, nil)
 
   @doc """
@@ -24,12 +28,12 @@ defmodule Quorate.Feeds do
   def init(nil) do
     # Ends this process with its parent, even if the parent's reason is `:normal`.
     Process.flag(:trap_exit, true)
-    {:ok, %{}}
+    {:ok, %__MODULE__{}}
   end
 
   @impl true
   def handle_call({:subscribe, config, topic, key}, {watcher, _}, feeds) do
-    case feeds do
+    case feeds.by_topic do
       %{^topic => feed} ->
         Feed.subscribe(feed, watcher)
         {:reply, feed, feeds}
@@ -37,10 +41,11 @@ defmodule Quorate.Feeds do
       _ ->
         feed = Feed.start(config, topic, key, watcher)
         :erlang.monitor(:process, feed, tag: {:down, topic})
-        {:reply, feed, Map.put(feeds, topic, feed)}
+        {:reply, feed, put_in(feeds.by_topic[topic], feed)}
     end
   end
 
   @impl true
-  def handle_info({{:down, topic}, _, _, _, _}, feeds), do: {:noreply, Map.delete(feeds, topic)}
+  def handle_info({{:down, topic}, _, _, _, _}, feeds),
+    do: {:noreply, %{feeds | by_topic: Map.delete(feeds.by_topic, topic)}}
 end

@@ -3,15 +3,24 @@ defmodule Quorate.HTTP do
   # A minimal HTTP client with one connection per request, which the server closes after responding.
   # OTP's httpc is unsuitable, because it automatically waits and retries after a 503.
 
+  alias Quorate.Clock
+
+  @typedoc """
+  A response with its header lines in lower case, `:not_sent` if there was no connection, or
+  `:error` if the server may have received the request.
+  """
+  @type result ::
+          {:ok, status :: integer, headers :: [String.t()], body :: binary}
+          | {:not_sent | :error, why :: String.t()}
+
+  @type stream :: {:gen_tcp | :ssl, socket :: term}
+
   # The default buffer holds only about six events.
   @listen [active: :once, buffer: 65_536]
 
-  @doc """
-  Returns `{:ok, status, headers, text}`, `{:not_sent, why}` if there was no connection, or
-  `{:error, why}` if the server may have received the request.
-  """
+  @doc "Sends a request, and waits up to `timeout` ms for its `t:result/0`."
   def request(config, server, method, path, body, timeout, headers \\ []) do
-    deadline = System.monotonic_time(:millisecond) + timeout
+    deadline = Clock.monotonic() + timeout
 
     case open(config, server, method, path, body, timeout, headers) do
       {:ok, stream} -> finish(stream, read(stream, deadline, []), timeout)
@@ -20,11 +29,11 @@ defmodule Quorate.HTTP do
   end
 
   @doc """
-  Requests a stream. Returns `{:stream, {module, socket}}` if the status is 200, and the stream then
+  Requests a stream. Returns `{:stream, stream}` if the status is 200, and the stream then
   continues with the rest of the headers. Any other result is that of `request/7`.
   """
   def open_stream(config, server, path, timeout) do
-    deadline = System.monotonic_time(:millisecond) + timeout
+    deadline = Clock.monotonic() + timeout
 
     case open(config, server, "GET", path, "", timeout, []) do
       {:ok, stream} -> read_status(stream, deadline, timeout)
@@ -33,7 +42,7 @@ defmodule Quorate.HTTP do
   end
 
   defp read_status({module, socket} = stream, deadline, timeout) do
-    case module.recv(socket, byte_size("HTTP/1.0 200"), time_left(deadline)) do
+    case module.recv(socket, byte_size("HTTP/1.0 200"), Clock.time_left(deadline)) do
       {:ok, <<"HTTP/1.", _, " 200">>} -> {:stream, stream}
       {:ok, start} -> finish(stream, read(stream, deadline, start), timeout)
       failure -> finish(stream, failure, timeout)
@@ -72,15 +81,14 @@ defmodule Quorate.HTTP do
 
   defp truncated?(_header, _body), do: false
 
+  # Reads until the server closes the connection.
   defp read({module, socket} = stream, deadline, texts) do
-    case module.recv(socket, 0, time_left(deadline)) do
+    case module.recv(socket, 0, Clock.time_left(deadline)) do
       {:ok, text} -> read(stream, deadline, [texts, text])
       {:error, :closed} -> {:ok, IO.iodata_to_binary(texts)}
       error -> error
     end
   end
-
-  defp time_left(deadline), do: max(deadline - System.monotonic_time(:millisecond), 0)
 
   # Sends a request, and returns the stream `{module, socket}` to read the response from.
   defp open(config, server, method, path, body, timeout, headers) do
@@ -90,7 +98,16 @@ defmodule Quorate.HTTP do
     {module, options} =
       if server.tls, do: {:ssl, options ++ ssl(config, server)}, else: {:gen_tcp, options}
 
-    request = [
+    request = encode(config, server, method, path, body, headers)
+
+    case module.connect(server.address, server.port, options, timeout) do
+      {:ok, socket} -> send_request({module, socket}, request)
+      {:error, reason} -> {:not_sent, reason}
+    end
+  end
+
+  defp encode(config, server, method, path, body, headers) do
+    [
       [method, " /v1/", to_string(config.mode), path, " HTTP/1.0\r\n"],
       ["host: ", server.authority, "\r\n"],
       if(config.credential, do: ["authorization: Bearer ", config.credential.(), "\r\n"], else: []),
@@ -98,16 +115,16 @@ defmodule Quorate.HTTP do
       Enum.map(headers, &[&1, "\r\n"]),
       ["content-length: ", to_string(byte_size(body)), "\r\n\r\n", body]
     ]
+  end
 
-    with {:ok, socket} <- module.connect(server.address, server.port, options, timeout) do
-      with {:error, reason} <- module.send(socket, request) do
-        module.close(socket)
+  defp send_request({module, socket} = stream, request) do
+    case module.send(socket, request) do
+      :ok ->
+        {:ok, stream}
+
+      {:error, reason} ->
+        close(stream)
         {:error, reason}
-      else
-        :ok -> {:ok, {module, socket}}
-      end
-    else
-      {:error, reason} -> {:not_sent, reason}
     end
   end
 
@@ -120,11 +137,8 @@ defmodule Quorate.HTTP do
   defp ssl(config, %{name: nil}), do: config.ssl.()
 
   # The connection uses an IP address, but the certificate must match the host name.
-  defp ssl(config, %{name: name}),
-    do:
-      Keyword.put_new(
-        config.ssl.(),
-        :server_name_indication,
-        :string.trim(name, :trailing, ~c".")
-      )
+  defp ssl(config, %{name: name}) do
+    host = :string.trim(name, :trailing, ~c".")
+    Keyword.put_new(config.ssl.(), :server_name_indication, host)
+  end
 end

@@ -20,13 +20,7 @@ defmodule Quorate.JSON do
 
   @doc "Returns `{:ok, term}`, or `:error` if the text is not JSON."
   def decode(text) do
-    # The libraries reject some valid numbers, such as `0e999`. One entry's metadata must not make a
-    # whole list unreadable.
-    with :error <- try_decode(text),
-         do:
-           ~r/"(?:[^"\\]++|\\.)*+"|-?\d++[.eE][\d.eE+-]++/
-           |> Regex.replace(text, &plain/1)
-           |> try_decode()
+    with :error <- try_decode(text), do: try_decode(normalize_numbers(text))
   end
 
   defp try_decode(text) do
@@ -35,9 +29,15 @@ defmodule Quorate.JSON do
     _, _ -> :error
   end
 
-  defp plain("\"" <> _ = string), do: string
+  # The libraries reject some valid numbers, such as `0e999`. One entry's metadata must not make a
+  # whole list unreadable, so each float is rewritten, or becomes `null` if it is out of range. The
+  # pattern also matches strings, so that the digits inside them are left alone.
+  defp normalize_numbers(text),
+    do: Regex.replace(~r/"(?:[^"\\]++|\\.)*+"|-?\d++[.eE][\d.eE+-]++/, text, &normalize_match/1)
 
-  defp plain(number) do
+  defp normalize_match("\"" <> _ = string), do: string
+
+  defp normalize_match(number) do
     number = if number =~ ".", do: number, else: String.replace(number, ["e", "E"], ".0e")
     number |> String.to_float() |> Float.to_string()
   rescue

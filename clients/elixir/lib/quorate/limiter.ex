@@ -8,6 +8,37 @@ defmodule Quorate.Limiter do
   #   of waiting for all callers before it to time out in turn.
 
   use GenServer
+  alias Quorate.Clock
+
+  # A caller without a slot. `timeout` is the longest silence of the servers that it accepts, in ms.
+  # `timer` fires when the caller may have to be rejected.
+  defmodule Waiter do
+    @moduledoc false
+    @type t :: %__MODULE__{
+            from: GenServer.from(),
+            timeout: pos_integer,
+            since: Clock.monotonic(),
+            deadline: Clock.monotonic(),
+            timer: reference | nil
+          }
+    @enforce_keys [:from, :timeout, :since, :deadline]
+    defstruct @enforce_keys ++ [timer: nil]
+  end
+
+  @typedoc """
+  Between messages, callers wait only if all slots are taken.
+
+  - `running`: the taken slots. A slot is the monitor of its caller, so a dead caller frees it.
+  - `waiting`: the waiters, by an id that increases with their arrival.
+  - `responded`: the time of the last response of any server.
+  """
+  @type t :: %__MODULE__{
+          running: MapSet.t(reference),
+          waiting: :gb_trees.tree(integer, Waiter.t()),
+          responded: Clock.monotonic()
+        }
+  @enforce_keys [:responded]
+  defstruct running: MapSet.new(), waiting: :gb_trees.empty(), responded: nil
 
   @slots 32
 
@@ -38,19 +69,19 @@ defmodule Quorate.Limiter do
   def init(nil) do
     # Ends this process with its parent, even if the parent's reason is `:normal`.
     Process.flag(:trap_exit, true)
-    # `running`: the monitors of the callers that have a slot. `waiting`: callers by arrival.
-    {:ok, %{running: MapSet.new(), waiting: :gb_trees.empty(), responded: now()}}
+    {:ok, %__MODULE__{responded: Clock.monotonic()}}
   end
 
   @impl true
   def handle_call({:acquire, timeout, queue_timeout}, from, state) do
-    waiter = %{from: from, timeout: timeout, since: now(), deadline: now() + queue_timeout}
+    now = Clock.monotonic()
+    waiter = %Waiter{from: from, timeout: timeout, since: now, deadline: now + queue_timeout}
     state = wait(state, System.unique_integer([:monotonic]), waiter)
     {:noreply, admit(state)}
   end
 
   @impl true
-  def handle_cast(:responded, state), do: {:noreply, %{state | responded: now()}}
+  def handle_cast(:responded, state), do: {:noreply, %{state | responded: Clock.monotonic()}}
   def handle_cast({:release, slot}, state), do: {:noreply, release(state, slot)}
 
   @impl true
@@ -58,19 +89,20 @@ defmodule Quorate.Limiter do
 
   def handle_info({:check, id}, state) do
     case :gb_trees.take_any(id, state.waiting) do
-      {{waiter, _timer}, waiting} -> {:noreply, check(%{state | waiting: waiting}, id, waiter)}
+      {waiter, waiting} -> {:noreply, check(%{state | waiting: waiting}, id, waiter)}
       :error -> {:noreply, state}
     end
   end
 
   defp check(state, id, waiter) do
     cond do
-      now() >= silence_deadline(state, waiter) ->
+      Clock.monotonic() >= silence_deadline(state, waiter) ->
         reject(state, waiter, "no server has responded to them for #{waiter.timeout} ms")
 
-      now() >= waiter.deadline ->
+      Clock.monotonic() >= waiter.deadline ->
         reject(state, waiter, "make fewer calls at a time, or set a longer :queue_timeout")
 
+      # A server has responded since the timer was set.
       true ->
         wait(state, id, waiter)
     end
@@ -87,7 +119,7 @@ defmodule Quorate.Limiter do
   defp wait(state, id, waiter) do
     time = min(silence_deadline(state, waiter), waiter.deadline)
     timer = Process.send_after(self(), {:check, id}, time, abs: true)
-    %{state | waiting: :gb_trees.insert(id, {waiter, timer}, state.waiting)}
+    %{state | waiting: :gb_trees.insert(id, %{waiter | timer: timer}, state.waiting)}
   end
 
   defp release(state, slot) do
@@ -95,17 +127,18 @@ defmodule Quorate.Limiter do
     admit(%{state | running: MapSet.delete(state.running, slot)})
   end
 
+  # Admits one waiter, which is enough because each message adds one waiter or frees one slot.
   defp admit(state) do
     if MapSet.size(state.running) < @slots and not :gb_trees.is_empty(state.waiting) do
-      {_, {%{from: {pid, _} = from}, timer}, waiting} = :gb_trees.take_smallest(state.waiting)
-      Process.cancel_timer(timer)
+      {_id, waiter, waiting} = :gb_trees.take_smallest(state.waiting)
+      Process.cancel_timer(waiter.timer)
+
+      {pid, _tag} = waiter.from
       slot = Process.monitor(pid)
-      GenServer.reply(from, {:ok, slot})
+      GenServer.reply(waiter.from, {:ok, slot})
       %{state | running: MapSet.put(state.running, slot), waiting: waiting}
     else
       state
     end
   end
-
-  defp now, do: System.monotonic_time(:millisecond)
 end

@@ -2,7 +2,7 @@ defmodule Quorate.Name do
   @moduledoc false
   # Encodes terms as registry names. A string that the registry accepts is left unchanged, so that
   # clients in other languages can use it. Any other term becomes `beam:` followed by a form that
-  # resembles its source code.
+  # resembles its source code, such as `beam:{:cart, 17}`. An encoding that is too long is hashed.
   #
   # - Different terms have different encodings, so a string that begins with `beam:` is quoted too.
   # - A term has the same encoding on every node and in every release. Otherwise two nodes could
@@ -12,6 +12,15 @@ defmodule Quorate.Name do
 
   @prefix "beam:"
   @size_max 512
+
+  # Tags of Erlang's external term format.
+  @format_version 131
+  @new_pid_ext 88
+  @new_port_ext 89
+  @newer_reference_ext 90
+  @atom_utf8_ext 118
+  @small_atom_utf8_ext 119
+  @v4_port_ext 120
 
   @doc "Returns the encoding of a name or a group."
   def text(name) do
@@ -59,22 +68,26 @@ defmodule Quorate.Name do
   # Encodes a pid, port or reference by its numbers in Erlang's external format. Without
   # distribution, every BEAM has the same node name and numbers, so the incarnation is added.
   defp write(id) do
-    <<131, tag, rest::binary>> = :erlang.term_to_binary(id, minor_version: 2)
+    <<@format_version, tag, rest::binary>> = :erlang.term_to_binary(id, minor_version: 2)
     incarnation = if node(id) == :nonode@nohost, do: [Owner.incarnation()], else: []
     {kind, numbers} = numbers(tag, rest)
     "##{kind}<#{write_all([node(id) | numbers] ++ incarnation)}>"
   end
 
-  defp numbers(88, rest), do: {"PID", words(skip_node(rest))}
-  defp numbers(89, rest), do: {"Port", [0 | words(skip_node(rest))]}
-  defp numbers(120, rest), do: {"Port", words(skip_node(rest))}
-  defp numbers(90, <<_count::16, rest::binary>>), do: {"Reference", words(skip_node(rest))}
+  # A port's id has one word or two, depending on the tag, so the shorter form is padded.
+  defp numbers(@new_pid_ext, rest), do: {"PID", words(skip_node(rest))}
+  defp numbers(@new_port_ext, rest), do: {"Port", [0 | words(skip_node(rest))]}
+  defp numbers(@v4_port_ext, rest), do: {"Port", words(skip_node(rest))}
 
-  defp skip_node(<<119, size, _::binary-size(size), rest::binary>>), do: rest
-  defp skip_node(<<118, size::16, _::binary-size(size), rest::binary>>), do: rest
+  defp numbers(@newer_reference_ext, <<_count::16, rest::binary>>),
+    do: {"Reference", words(skip_node(rest))}
+
+  defp skip_node(<<@small_atom_utf8_ext, size, _::binary-size(size), rest::binary>>), do: rest
+  defp skip_node(<<@atom_utf8_ext, size::16, _::binary-size(size), rest::binary>>), do: rest
 
   defp words(binary), do: for(<<word::32 <- binary>>, do: word)
 
+  # The last clause is for an improper list.
   defp write_all([]), do: ""
   defp write_all([last]), do: write(last)
   defp write_all([head | tail]) when is_list(tail), do: "#{write(head)}, #{write_all(tail)}"

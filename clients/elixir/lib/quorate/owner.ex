@@ -5,6 +5,11 @@ defmodule Quorate.Owner do
 
   @on_load :choose_incarnation
 
+  # Tags of Erlang's external term format.
+  @format_version 131
+  @new_pid_ext 88
+  @small_atom_utf8_ext 119
+
   # Without distribution every BEAM calls itself nonode@nohost, and pids repeat.
   def choose_incarnation do
     :persistent_term.put(__MODULE__, :persistent_term.get(__MODULE__, :rand.uniform(2 ** 53)))
@@ -12,6 +17,7 @@ defmodule Quorate.Owner do
 
   @doc "Returns the owner string of a local process."
   def text(pid) do
+    # A pid's external format ends with its three numbers.
     binary = :erlang.term_to_binary(pid)
     <<id::32, serial::32, creation::32>> = binary_part(binary, byte_size(binary), -12)
     "#{node(pid)}/#{id}.#{serial}.#{creation}.#{incarnation()}"
@@ -30,8 +36,10 @@ defmodule Quorate.Owner do
 
       cond do
         node(pid) != node() and node != "nonode@nohost" -> pid
+        # The pid looks local, but belongs to another BEAM with the same node name.
         incarnation != incarnation() -> text
-        true -> if Process.alive?(pid), do: pid
+        Process.alive?(pid) -> pid
+        true -> nil
       end
     else
       _ -> text
@@ -47,7 +55,8 @@ defmodule Quorate.Owner do
   # Builds a pid from Erlang's external format (NEW_PID_EXT). `:safe` prevents a client that writes
   # to the registry from filling this node's atom table.
   defp pid(node, id, serial, creation) do
-    node = <<119, byte_size(node), node::binary>>
-    :erlang.binary_to_term(<<131, 88, node::binary, id::32, serial::32, creation::32>>, [:safe])
+    node = <<@small_atom_utf8_ext, byte_size(node), node::binary>>
+    pid = <<@new_pid_ext, node::binary, id::32, serial::32, creation::32>>
+    :erlang.binary_to_term(<<@format_version, pid::binary>>, [:safe])
   end
 end

@@ -1,8 +1,9 @@
 defmodule Quorate.Probes do
   @moduledoc false
-  # Finds a responsive server after a timeout, so that silent servers do not add up (protocol H10).
+  # A *probe* is a request that changes nothing, and only checks a server. Probes find a responsive
+  # server after a timeout, so that the waits for silent servers do not add up (protocol H10).
 
-  alias Quorate.HTTP
+  alias Quorate.{Clock, HTTP, Servers, Spawn}
 
   # The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305). It keeps the
   # order of the servers, so that the clients of a silent server do not all move to the nearest one.
@@ -10,47 +11,71 @@ defmodule Quorate.Probes do
   # The longest wait for a response to any probe.
   @timeout 1_000
 
+  @doc "Checks that a server is alive. Any response will do, so the path need not exist."
+  @spec ping(map, Servers.server(), timeout) :: HTTP.result()
+  def ping(config, server, timeout), do: HTTP.request(config, server, "GET", "/", "", timeout)
+
+  @doc "Checks that a server can serve reads. In `ap`, the headers also show the server's standing."
+  @spec read(map, Servers.server(), timeout) :: HTTP.result()
+  def read(config, server, timeout),
+    do: HTTP.request(config, server, "GET", "/leases?limit=1", "", timeout)
+
   @doc "Returns the head start of a probe over the next one, in ms."
   def delay, do: @delay
 
+  @doc "Moves the client to a responsive server, for a request that follows one that timed out."
+  def leave_silent_servers(config, deadline) do
+    # The last server is the one at which the earlier request timed out.
+    candidates = Enum.drop(Servers.list(config), -1)
+
+    # If all servers are slow, the first attempt needs most of the request's time.
+    silent = silent(config, candidates, div(Clock.time_left(deadline), 6))
+
+    Enum.each(silent, &Servers.avoid(config, &1))
+    Servers.set_needs_probes(config, false)
+  end
+
   @doc """
   Returns the candidates that precede the first one that responds within `limit` ms, or `[]`
-  if none responds. Call this in a temporary process, whose exit cancels the other probes.
+  if none responds.
   """
   # Without a choice, a probe would only take time away from the request.
   def silent(_config, candidates, _limit) when length(candidates) < 2, do: []
 
   def silent(config, candidates, limit) do
-    parent = self()
-    deadline = now() + min(limit, @timeout)
+    deadline = Clock.monotonic() + min(limit, @timeout)
 
-    for {server, index} <- Enum.with_index(candidates) do
-      probe = fn ->
-        Process.sleep(index * @delay)
-        send(parent, {:probe, index, responds?(config, server, max(deadline - now(), 1))})
-      end
+    # The end of the isolated process cancels the remaining probes.
+    Spawn.isolated(fn ->
+      for {server, index} <- Enum.with_index(candidates),
+          do: start_probe(config, server, index, deadline)
 
-      # The probes of a keep-alive have to overtake other work, too.
-      Process.spawn(probe, [:link, Process.info(self(), :priority)])
-    end
-
-    Enum.take(candidates, first_responsive(length(candidates), deadline))
+      Enum.take(candidates, first_responsive(length(candidates), deadline))
+    end)
   end
 
-  # Any response will do, so the path need not exist.
-  defp responds?(config, server, timeout),
-    do: match?({:ok, _, _, _}, HTTP.request(config, server, "GET", "/", "", timeout))
+  defp start_probe(config, server, index, deadline) do
+    parent = self()
 
-  defp first_responsive(0, _deadline), do: 0
+    Spawn.link(fn ->
+      Process.sleep(index * @delay)
+
+      case ping(config, server, max(Clock.time_left(deadline), 1)) do
+        {:ok, _status, _headers, _text} -> send(parent, {:responded, index})
+        {_failure, _why} -> send(parent, :failed)
+      end
+    end)
+  end
+
+  # Returns the index of the first candidate to respond, or 0 if none does.
+  defp first_responsive(0 = _pending, _deadline), do: 0
 
   defp first_responsive(pending, deadline) do
     receive do
-      {:probe, index, true} -> index
-      {:probe, _index, false} -> first_responsive(pending - 1, deadline)
+      {:responded, index} -> index
+      :failed -> first_responsive(pending - 1, deadline)
     after
-      max(deadline - now(), 0) -> 0
+      Clock.time_left(deadline) -> 0
     end
   end
-
-  defp now, do: System.monotonic_time(:millisecond)
 end

@@ -8,8 +8,9 @@ defmodule Quorate.Record do
 
   @doc "Converts an entry from its JSON form."
   def parse(config, json) do
-    entry = for field <- @fields, Map.has_key?(json, "#{field}"), do: {field, json["#{field}"]}
-    entry |> Map.new() |> Map.update!(:token, &token(config, &1))
+    present = Enum.filter(@fields, &Map.has_key?(json, Atom.to_string(&1)))
+    entry = Map.new(present, &{&1, json[Atom.to_string(&1)]})
+    %{entry | token: token(config, entry.token)}
   end
 
   @doc "Converts a fencing token, so that those of `cp` compare as numbers."

@@ -9,12 +9,28 @@ defmodule Quorate.Reload do
 
   alias Quorate.Log
 
+  @typedoc """
+  One file, or a certificate with its key.
+
+  - `key`: the persistent term with the digest of the last content, and the last valid value.
+  - `parse`: converts the contents of `paths`. It returns `nil` or raises if they are invalid.
+  - `reported`: a part of the digest of the last content that a request has noticed.
+  """
+  @type t :: %__MODULE__{
+          key: term,
+          paths: [Path.t()],
+          parse: ([binary | nil] -> term),
+          reported: :atomics.atomics_ref()
+        }
+  @enforce_keys [:key, :paths, :parse, :reported]
+  defstruct @enforce_keys
+
   @doc "Returns a function that returns the access token in a file. Raises if the file is invalid."
   def token(client, path) do
     current = follow({client, :token}, [path], &parse_token/1)
 
-    current.() ||
-      raise ArgumentError, "Quorate: credential_file #{path} has to contain one access token"
+    unless current.(),
+      do: raise(ArgumentError, "Quorate: credential_file #{path} has to contain one access token")
 
     current
   end
@@ -24,18 +40,25 @@ defmodule Quorate.Reload do
   and the client certificate are separate, so that a mismatched key does not hold back a new CA.
   """
   def ssl(client, options) do
-    roots =
-      if options[:cacertfile] && !options[:cacerts],
-        do: {[:cacertfile], follow({client, :roots}, [options[:cacertfile]], &parse_roots/1)}
+    followed = follow_roots(client, options) ++ follow_identity(client, options)
+    fn -> Enum.reduce(followed, options, &substitute/2) end
+  end
 
-    identity =
-      if options[:certfile] && !options[:cert] && !options[:key] do
-        paths = [options[:certfile], options[:keyfile] || options[:certfile]]
-        parse = &parse_identity(&1, options[:password])
-        {[:certfile, :keyfile], follow({client, :identity}, paths, parse)}
-      end
+  # Both of these return `[{options to replace, function that returns their replacement}]`, or `[]`.
+  defp follow_roots(client, options) do
+    if options[:cacertfile] && !options[:cacerts],
+      do: [{[:cacertfile], follow({client, :roots}, [options[:cacertfile]], &parse_roots/1)}],
+      else: []
+  end
 
-    fn -> Enum.reduce(Enum.filter([roots, identity], & &1), options, &substitute/2) end
+  defp follow_identity(client, options) do
+    if options[:certfile] && !options[:cert] && !options[:key] do
+      paths = [options[:certfile], options[:keyfile] || options[:certfile]]
+      parse = &parse_identity(&1, options[:password])
+      [{[:certfile, :keyfile], follow({client, :identity}, paths, parse)}]
+    else
+      []
+    end
   end
 
   # A file that has never been valid is left to `:ssl`, which reports the reason to the caller.
@@ -52,7 +75,8 @@ defmodule Quorate.Reload do
     paths = Enum.map(paths, &Path.expand(to_string(&1)))
     key = {__MODULE__, id}
     :persistent_term.erase(key)
-    file = %{key: key, paths: paths, parse: parse, reported: :atomics.new(1, [])}
+
+    file = %__MODULE__{key: key, paths: paths, parse: parse, reported: :atomics.new(1, [])}
     current(file)
     fn -> current(file) end
   end
@@ -69,7 +93,8 @@ defmodule Quorate.Reload do
         # Concurrent requests may all notice the change, but only one of them reports it.
         <<mark::63, _::bits>> = digest
         is_first = :atomics.exchange(file.reported, 1, mark) != mark
-        value = parse(file, contents) || keep(file, previous.(), is_first)
+        value = parse(file, contents) || keep_previous(file, previous.(), is_first)
+
         # The function keeps the secret out of `:persistent_term.get/0`.
         :persistent_term.put(file.key, {digest, fn -> value end})
         value
@@ -83,7 +108,7 @@ defmodule Quorate.Reload do
     _, _ -> nil
   end
 
-  defp keep(%{paths: paths}, previous, is_first) do
+  defp keep_previous(%{paths: paths}, previous, is_first) do
     if is_first and previous != nil do
       Log.write(:warning, fn ->
         "the previous content of #{paths |> Enum.uniq() |> Enum.join(" and ")} stays in use " <>
@@ -118,13 +143,17 @@ defmodule Quorate.Reload do
 
   defp parse_identity([cert_pem, key_pem], password) do
     [leaf | _] = chain = certificates(cert_pem)
-    is_key = &String.ends_with?(Atom.to_string(elem(&1, 0)), ["PrivateKey", "PrivateKeyInfo"])
-    entry = key_pem |> :public_key.pem_decode() |> Enum.find(is_key)
+    entry = key_pem |> :public_key.pem_decode() |> Enum.find(&private_key?/1)
     password = if is_function(password), do: password.(), else: password
     key = :public_key.pem_entry_decode(entry, to_charlist(password))
-    encoded = {elem(key, 0), :public_key.der_encode(elem(key, 0), key)}
+
+    key_type = elem(key, 0)
+    encoded = {key_type, :public_key.der_encode(key_type, key)}
     if matches?(leaf, key), do: [cert: chain, key: encoded]
   end
+
+  defp private_key?({type, _der, _encryption}),
+    do: String.ends_with?(Atom.to_string(type), ["PrivateKey", "PrivateKeyInfo"])
 
   defp certificates(pem),
     do: for({:Certificate, der, :not_encrypted} <- :public_key.pem_decode(pem), do: der)
@@ -132,6 +161,8 @@ defmodule Quorate.Reload do
   # Signs with the key, and verifies the signature with the certificate.
   defp matches?(certificate, key) do
     {:OTPCertificate, signed, _, _} = :public_key.pkix_decode_cert(certificate, :otp)
+
+    # This field of the record `OTPTBSCertificate` is `subjectPublicKeyInfo`.
     {:OTPSubjectPublicKeyInfo, {_, algorithm, parameters}, public} = elem(signed, 7)
 
     {hash, public} =

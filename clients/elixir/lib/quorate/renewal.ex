@@ -1,152 +1,192 @@
 defmodule Quorate.Renewal do
   @moduledoc false
-  # One renewal of up to 1,000 entries, in a task of `Quorate.Renewer`. It takes one keep-alive
-  # request, unless a digest in the response differs from the expected one. Renewals can overlap, so
-  # they leave restoring entries to `Quorate.Repair`.
+  # One renewal of up to 1,000 entries, in a task of `Quorate.Renewer`. Normally it takes a single
+  # keep-alive request.
+  #
+  # An entry can disappear while its lease is alive, so the response has up to two digests for each
+  # lease, which the client compares with those that it expects:
+  #
+  # - If the digest of the fencing tokens differs, the entry is *unconfirmed*. A second request asks
+  #   what has happened to its fencing token (protocol H1).
+  # - If the digest of the revisions differs, the entry is *outdated*, and its metadata is written
+  #   again (`ap`, protocol H11).
+  #
+  # Renewals can overlap, so they leave restoring entries to `Quorate.Repair`.
 
-  alias Quorate.{Client, Clock, Entry, Renewer, Owner, Record}
+  alias Quorate.{Client, Clock, Entry, Owner, Record, Renewer, Search}
 
+  # An entry that needs attention after a keep-alive. `result` is the part of the response for its
+  # lease, and `sent` is the instant at which the keep-alive was sent.
+  defmodule Doubt do
+    @moduledoc false
+    @type t :: %__MODULE__{
+            kind: :unconfirmed | :outdated,
+            entry: Entry.t(),
+            result: map,
+            sent: Clock.instant()
+          }
+    @enforce_keys [:kind, :entry, :result, :sent]
+    defstruct @enforce_keys
+  end
+
+  @interval_max 5_000
   # This is short, because the losing process keeps running while the client looks up the winner.
   @winner_timeout 500
+  @concurrently [max_concurrency: 16, ordered: false, timeout: :infinity]
 
   @doc "Returns the longest time between two renewals, in ms."
-  def interval(config), do: min(div(config.ttl, 4), 5_000)
+  def interval(config), do: min(div(config.ttl, 4), @interval_max)
 
   @doc """
   Renews the leases of the entries, and checks the entries that may have been deleted.
 
-  Sends the renewer `{:renewal, :ok | {:error, why}}` and `{:outcomes, [{entry, outcome}]}`. An entry
-  whose state could not be determined is omitted. An outcome is one of:
-
-  - `{:renewed, sent}`: the lease still holds the entry.
-  - `{:changed, entry}`: the entry has a new fencing token, digest or lease.
-  - `{:rewritten, entry}`: the registry had another revision, so the metadata was written again.
-  - `{:missing, entry}`: the entry has changed, and must be registered again.
-  - `{:lost, winner, records}`: the name is permanently lost.
+  Sends the renewer `{:renewal, :ok | {:error, why}}` and `{:outcomes, [{entry, outcome}]}`; see
+  `t:Quorate.Outcome.t/0`. An entry whose state could not be determined is omitted.
   """
   def run(config, entries, renewer) do
-    # An unsure server may be partitioned, in which case the leases would expire at all other
-    # servers. So renew at a better server if there is one, and only otherwise trust a report that a
-    # lease is unknown.
-    {from, unconfirmed} = keep_alive(config, entries, renewer)
-
-    {_, unconfirmed} =
-      if from && Client.move_to_better(config, from),
-        do: keep_alive(config, entries, renewer),
-        else: {from, unconfirmed}
-
-    resolve(config, unconfirmed, renewer)
+    with {:ok, origin, doubts} <- keep_alive(config, entries, renewer) do
+      # An unsure server may be partitioned, in which case the leases would expire at all other
+      # servers. So renew at a better server if there is one, and only otherwise trust a report that
+      # a lease is unknown.
+      if Search.move_to_better(config, origin) do
+        with {:ok, _origin, doubts} <- keep_alive(config, entries, renewer),
+             do: resolve(config, doubts, renewer)
+      else
+        resolve(config, doubts, renewer)
+      end
+    end
   end
 
-  # Reports the renewed leases. Returns the responding server and the unconfirmed entries.
+  # Sends one keep-alive for all leases, and reports the entries that it confirms.
   defp keep_alive(config, entries, renewer) do
     sent = Clock.now()
     body = %{leases: Enum.map(entries, & &1.lease)}
 
     case Client.request(config, "POST", "/leases/keepalive?", body, 2 * interval(config)) do
-      {:ok, 200, %{"results" => results}, from} ->
+      {:ok, 200, %{"results" => results}, origin} ->
         send(renewer, {:renewal, :ok})
-        {renewed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
-        send(renewer, {:outcomes, for({entry, _} <- renewed, do: renewed(entry, sent))})
-        unconfirmed = unconfirmed ++ Enum.filter(renewed, &outdated?/1)
-        {from, for({entry, result} <- unconfirmed, do: {entry, result, sent})}
+        {confirmed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&confirmed?/1)
+        outcomes = for {entry, _result} <- confirmed, do: {summary(entry), {:renewed, sent}}
+        send(renewer, {:outcomes, outcomes})
+
+        outdated = Enum.filter(confirmed, &outdated?/1)
+
+        {:ok, origin,
+         doubts(:unconfirmed, unconfirmed, sent) ++ doubts(:outdated, outdated, sent)}
 
       other ->
-        {:error, {_, why}} = Client.failure(other)
+        {:error, {_kind, why}} = Client.failure(other)
         send(renewer, {:renewal, {:error, why}})
-        {nil, []}
+        :error
     end
   end
 
-  # Copying entries is much of an idle client's work, so this has only what the renewer compares.
-  defp renewed(%{key: key, pid: pid, lease: lease, token: token, meta: meta}, sent),
-    do: {%{key: key, pid: pid, lease: lease, token: token, meta: meta}, {:renewed, sent}}
+  # An entry without a fencing token is waiting for a repair, so only its lease has to be alive.
+  defp confirmed?({entry, %{"status" => 200, "digest" => digest} = result}),
+    do: entry.token == nil or (digest == entry.digest and lost_conflict(entry, result) == nil)
 
-  defp renewed?({entry, %{"status" => 200, "digest" => digest} = result}),
-    do: entry.token == nil or (digest == entry.digest and conflict(entry, result) == nil)
-
-  defp renewed?(_), do: false
+  defp confirmed?(_lease_is_gone), do: false
 
   # Servers send no `meta_digest` in `cp`.
   defp outdated?({entry, %{"meta_digest" => shown}}),
     do: entry.token != nil and shown != entry.meta_digest
 
-  defp outdated?(_), do: false
+  defp outdated?(_cp), do: false
 
-  defp resolve(config, unconfirmed, renewer) do
-    classified =
-      for {entry, result, sent} <- unconfirmed, do: {entry, classify(config, entry, result, sent)}
+  # Copying entries is much of an idle client's work, so this has only what the renewer compares.
+  defp summary(%Entry{key: key, pid: pid, lease: lease, token: token, meta: meta}),
+    do: %{key: key, pid: pid, lease: lease, token: token, meta: meta}
 
-    {differing, outcomes} = Enum.split_with(classified, &match?({_, {:differs, _, _}}, &1))
+  defp doubts(kind, results, sent) do
+    for {entry, result} <- results,
+        do: %Doubt{kind: kind, entry: entry, result: result, sent: sent}
+  end
+
+  ## Resolving doubts
+
+  defp resolve(config, doubts, renewer) do
+    # Report the outcomes that need no further request first.
+    classified = for doubt <- doubts, do: {doubt, evident_outcome(config, doubt)}
+    outcomes = for {doubt, outcome} <- classified, outcome != nil, do: {doubt.entry, outcome}
     if outcomes != [], do: send(renewer, {:outcomes, outcomes})
 
-    # Check names first, and metadata last. Entries that do not fit into this interval are left to
-    # the next renewal, and shuffling keeps them from being starved.
-    responded = Clock.now()
+    # Doubts that do not fit into this interval are left to the next renewal, and shuffling keeps
+    # them from being starved.
+    open = for {doubt, nil} <- classified, do: doubt
+    started = Clock.now()
 
-    differing
+    open
     |> Enum.shuffle()
-    |> Enum.sort_by(fn {entry, {:differs, result, _}} ->
-      {renewed?({entry, result}), not Entry.guarded?(entry)}
-    end)
-    |> Stream.take_while(fn _ -> Clock.since(responded) < interval(config) end)
-    |> Task.async_stream(
-      fn {entry, {:differs, result, sent}} ->
-        outcome =
-          if renewed?({entry, result}),
-            do: rewrite(config, entry, result["meta_digest"]),
-            else: check(config, %{entry | renewed: sent})
-
-        if outcome, do: send(renewer, {:outcomes, [{entry, outcome}]})
-      end,
-      max_concurrency: 16,
-      ordered: false,
-      timeout: :infinity
-    )
+    |> Enum.sort_by(&rank/1)
+    |> Stream.take_while(fn _doubt -> Clock.since(started) < interval(config) end)
+    |> Task.async_stream(&investigate(config, &1, renewer), @concurrently)
     |> Stream.run()
   end
 
-  defp classify(_, entry, %{"status" => 200} = result, sent),
-    do: conflict(entry, result) || {:differs, result, sent}
+  # Metadata comes last. Within each kind, the entries whose loss stops a process come first.
+  defp rank(doubt), do: {doubt.kind == :outdated, not Entry.guarded?(doubt.entry)}
 
-  defp classify(config, entry, _lease_is_gone, _sent) do
-    if config.mode == :cp and Entry.guarded?(entry),
-      do: {:lost, nil, []},
-      else: {:missing, Entry.without_lease(entry)}
+  defp evident_outcome(config, %Doubt{entry: entry, result: result}) do
+    cond do
+      match?(%{"status" => 200}, result) -> lost_conflict(entry, result)
+      Entry.lost_with_lease?(config, entry) -> {:lost, nil, []}
+      true -> {:missing, Entry.without_lease(entry)}
+    end
   end
 
-  defp conflict(entry, result) do
+  # Returns the outcome `:lost` if a conflict record names the entry as its loser, or else `nil`.
+  defp lost_conflict(entry, result) do
     records = Map.get(result, "lost", [])
     record = Enum.find(records, &(&1["loser"]["token"] == entry.token))
     if record, do: {:lost, Owner.parse(record["winner"]["owner"]), Enum.map(records, & &1["id"])}
   end
 
-  defp check(config, entry) do
+  defp investigate(config, %Doubt{entry: entry} = doubt, renewer) do
+    outcome =
+      case doubt.kind do
+        :unconfirmed -> check_token(config, %{entry | renewed: doubt.sent})
+        :outdated -> rewrite(config, entry, doubt.result["meta_digest"])
+      end
+
+    if outcome, do: send(renewer, {:outcomes, [{entry, outcome}]})
+  end
+
+  defp check_token(config, entry) do
     path = "/leases/#{Entry.encode(entry.lease)}/keepalive?"
 
     case Client.call(config, "POST", path, %{tokens: [entry.token]}) do
       {:ok, 200, %{"digest" => digest} = result} ->
         cond do
+          # Registering a deleted name again could undo an operator's work (protocol H2).
+          result["ended"] && Entry.guarded?(entry) ->
+            lost_conflict(entry, result) || {:lost, winner(config, entry), []}
+
+          result["ended"] || result["unconfirmed"] ->
+            {:missing, Entry.without_token(entry)}
+
           # The lease holds an extra grant, for example from a retried write. Remember the digest to
           # avoid repeating the check.
-          !result["ended"] and !result["unconfirmed"] ->
-            {:changed, %{entry | digest: digest}}
-
-          result["ended"] && Entry.guarded?(entry) ->
-            conflict(entry, result) || {:lost, winner(config, entry), []}
-
           true ->
-            {:missing, Entry.without_token(entry)}
+            {:changed, %{entry | digest: digest}}
         end
 
-      _ ->
+      _failure ->
         nil
+    end
+  end
+
+  defp winner(_config, %{key: {:member, _group, _member, _pid}}), do: nil
+
+  defp winner(config, %{key: {:name, name}}) do
+    case Entry.owner(%{config | timeout: min(div(config.ttl, 10), @winner_timeout)}, name) do
+      {:ok, owner} -> owner
+      {:error, _} -> nil
     end
   end
 
   # If this write overtakes one of the application, the renewer still records the application's
   # revision, so the next renewal writes again. It cannot undo a release, which revokes the lease.
-  defp rewrite(config, entry, shown) do
+  defp rewrite(config, entry, shown_digest) do
     with {:ok, false} <- Entry.twin?(config, entry),
          true <- last_write?(config, entry),
          {:written, json} <- Record.put_meta(config, entry) do
@@ -154,7 +194,7 @@ defmodule Quorate.Renewal do
 
       # If nothing was outdated, the digests differ because the lease holds an extra grant.
       if new.revision == entry.revision and new.digest != entry.digest,
-        do: {:rewritten, %{entry | meta_digest: shown}},
+        do: {:rewritten, %{entry | meta_digest: shown_digest}},
         else: {:rewritten, new}
     else
       _ -> nil
@@ -167,17 +207,8 @@ defmodule Quorate.Renewal do
       %{revision: ^revision, token: ^token, meta: ^meta, writing_since: since} ->
         since == nil or Clock.since(since) > config.timeout
 
-      _ ->
+      _changed ->
         false
-    end
-  end
-
-  defp winner(_config, %{key: {:member, _, _, _}}), do: nil
-
-  defp winner(config, %{key: {:name, name}}) do
-    case Entry.owner(%{config | timeout: min(div(config.ttl, 10), @winner_timeout)}, name) do
-      {:ok, owner} -> owner
-      {:error, _} -> nil
     end
   end
 end

@@ -1,18 +1,51 @@
 defmodule Quorate.Renewer do
   @moduledoc false
-  # Tracks a client's entries. It renews their leases, restores missing entries, and releases
-  # entries when their processes exit. Requests run in tasks, so that a slow server never blocks the
-  # renewer. Each name has a `Quorate.Guard`, which stops its process when the name is lost.
+  # The process of a client. It tracks the entries of local processes, renews their leases, restores
+  # missing entries, and releases entries when their processes exit.
+  #
+  # Callers register an entry themselves, and then hand it over with `keep/2`. All other requests
+  # run in tasks, so that a slow server never blocks the renewer:
+  #
+  # - A `Quorate.Renewal` sends keep-alives, and compares the entries with the registry.
+  # - A `Quorate.Repair` registers missing entries again.
+  # - A `Quorate.Release` revokes the leases of entries that are no longer wanted.
+  #
+  # The first two report a `Quorate.Outcome` for each entry. The renewer does not stop a process
+  # that has lost its name. That is left to the name's `Quorate.Guard`.
 
   use GenServer, shutdown: 10_000
-  alias Quorate.{Client, Clock, Entry, Feeds, Guard, Limiter, Log, Repair, Release, Renewal}
-  alias Quorate.Slots
 
-  # The fields of an entry that describe its last acknowledged write.
-  @written [:token, :digest, :revision, :meta_digest]
+  alias Quorate.{ClientConfig, Clock, Entry, Feeds, Guard, Limiter, Log, Outcome}
+  alias Quorate.{ProcessTree, Release, Renewal, Slots}
+  alias Quorate.Renewer.{Bindings, Releases, Repairs}
+
+  @typedoc """
+  - `bindings`: the entries that local processes hold or want.
+  - `repairs`: the keys of the entries that have to be registered again.
+  - `releases`: the entries that have left `bindings`, and whose leases are not revoked yet.
+  - `slots`: the queues of `Quorate.request_slot/2`.
+  - `failing`: true if the last renewal has failed, so that an outage is logged only once.
+  """
+  @type t :: %__MODULE__{
+          config: ClientConfig.t(),
+          bindings: Bindings.t(),
+          repairs: Repairs.t(),
+          releases: Releases.t(),
+          slots: Slots.queues(),
+          failing: boolean
+        }
+  @enforce_keys [:config]
+  defstruct config: nil,
+            bindings: %Bindings{},
+            repairs: %Repairs{},
+            releases: %Releases{},
+            slots: %{},
+            failing: false
+
+  @leases_per_renewal 1_000
 
   def start_link(options) do
-    options = Client.hide_secrets(options)
+    options = ClientConfig.hide_secrets(options)
     GenServer.start_link(__MODULE__, options, name: Keyword.get(options, :name, Quorate))
   end
 
@@ -28,22 +61,19 @@ defmodule Quorate.Renewer do
   @doc "Returns whether a deferred join is still waiting for a server."
   def deferring?(client), do: GenServer.call(client, :deferring?)
 
-  @doc "Records written metadata. Returns `:stale` if the fencing token has changed since."
-  def set_meta(client, entry, json), do: GenServer.call(client, {:set_meta, entry, json})
+  @doc "Returns the entry with this key, or `nil`."
+  def find(client, key), do: GenServer.call(client, {:find, key})
 
   @doc "Like `find/2`, but keeps renewals from undoing the write that the caller is about to send."
   def begin_write(client, key), do: GenServer.call(client, {:begin_write, key})
 
-  @doc "Releases entries in the background, and keeps trying until a server responds."
-  def release_later(client, entries), do: GenServer.cast(client, {:release, entries})
-
-  @doc "Returns the entry with this key, or `nil`."
-  def find(client, key), do: GenServer.call(client, {:find, key})
+  @doc "Records written metadata. Returns `:stale` if the fencing token has changed since."
+  def set_meta(client, entry, json), do: GenServer.call(client, {:set_meta, entry, json})
 
   @doc "Waits until the guard has stopped the workers, if the process with this name has died."
   def await_workers(client, key) do
     entry = find(client, key)
-    if entry && not Process.alive?(entry.pid), do: await_end(entry.guard)
+    if entry && not Process.alive?(entry.pid), do: ProcessTree.await_exit(entry.guard)
   end
 
   @doc """
@@ -52,21 +82,14 @@ defmodule Quorate.Renewer do
   """
   def forget(client, key), do: GenServer.call(client, {:forget, key})
 
+  @doc "Releases entries in the background, and keeps trying until a server responds."
+  def release_later(client, entries), do: GenServer.cast(client, {:release, entries})
+
   @doc "Implements `Quorate.request_slot/2`."
   def request_slot(client, name, count), do: GenServer.call(client, {:request_slot, name, count})
 
   @doc "Implements `Quorate.release_slot/1`."
-  def release_slot({client, _, _} = slot), do: GenServer.cast(client, {:release_slot, slot})
-
-  @doc "Returns whether an entry has a fencing token and a lease that was renewed in time."
-  def valid?(config, entry), do: entry.token != nil and Guard.remaining(config, entry.renewed) > 0
-
-  # Only a guarded entry in `cp` is lost with its lease. Other entries get a new lease.
-  defp kept?(config, entry) do
-    if config.mode == :cp and Entry.guarded?(entry),
-      do: valid?(config, entry),
-      else: not entry.lost
-  end
+  def release_slot({client, _name, _id} = slot), do: GenServer.cast(client, {:release_slot, slot})
 
   @impl true
   def init(options) do
@@ -75,159 +98,136 @@ defmodule Quorate.Renewer do
     Process.flag(:priority, :high)
     # Loading this can take seconds. Inside the first registrations, it would look like an outage.
     Code.ensure_loaded!(:crypto)
+
     {:ok, limiter} = Limiter.start_link()
     {:ok, feeds} = Feeds.start_link()
-    config = Client.publish(options, %{limiter: limiter, feeds: feeds})
-    send(self(), :renew)
-    # `monitors`: the key of each entry's monitor. `releaser`: the releasing task and its entries.
-    # `released`: entries for the next releaser. `failing`: the last renewal has failed.
-    state = %{
-      config: config,
-      entries: %{},
-      monitors: %{},
-      releaser: nil,
-      released: [],
-      slots: %{}
-    }
+    config = ClientConfig.publish(options, limiter: limiter, feeds: feeds)
 
-    # `recovery`: the task that registers entries again. `missing`: keys for the next recovery.
-    recovery = %{failing: false, deferring: false, recovery: nil, missing: MapSet.new()}
-    {:ok, Map.merge(state, recovery)}
+    send(self(), :renew)
+    {:ok, %__MODULE__{config: config}}
   end
 
   @impl true
-  def handle_call({:keep, %{key: key, pid: pid} = entry}, _from, state) do
-    known = state.entries[key]
+  def handle_call({:keep, entry}, _from, state) do
+    known = get(state, entry.key)
 
     cond do
-      not kept?(state.config, entry) ->
+      not Entry.kept?(state.config, entry) ->
         why = "the registration took most of the :ttl of #{state.config.ttl} ms; set a longer one"
-        {:reply, {:error, {:unavailable, why}}, release(state, entry)}
+        {:reply, {:error, {:unavailable, why}}, release(state, [entry])}
 
       known == nil ->
         {:reply, :ok, add(state, entry)}
 
+      # A member has joined again to change its metadata.
       known.lease == entry.lease ->
         {:reply, :ok, put(state, %{entry | monitor: known.monitor})}
 
-      known.pid != pid and Process.alive?(known.pid) ->
-        {:reply, {:taken, known.pid}, release(state, entry)}
+      known.pid != entry.pid and Process.alive?(known.pid) ->
+        {:reply, {:taken, known.pid}, release(state, [entry])}
 
+      # The known entry belongs to a dead process, or to an earlier lease of the same process.
       true ->
         {:reply, :ok, state |> drop(Entry.except(known, entry)) |> add(entry)}
     end
   end
 
   def handle_call({:defer, %{key: key} = entry}, _from, state) do
-    state = if state.entries[key], do: state, else: add(state, %{entry | renewed: Clock.now()})
-    entry = %{Entry.without_token(state.entries[key]) | meta: entry.meta, deferred: true}
-    {:reply, :ok, %{state | deferring: true} |> mark_missing(entry) |> start_recovery()}
+    state = if get(state, key), do: state, else: add(state, %{entry | renewed: Clock.now()})
+    deferred = %{Entry.without_token(get(state, key)) | meta: entry.meta, deferred: true}
+    state = update_in(state.repairs, &Repairs.note_deferred_join/1)
+    {:reply, :ok, state |> mark_missing(deferred) |> start_repair()}
   end
 
   def handle_call(:deferring?, _from, state),
-    do: {:reply, state.deferring and state.recovery != nil, state}
+    do: {:reply, Repairs.deferring?(state.repairs), state}
 
-  def handle_call({:set_meta, %{token: token} = entry, json}, _from, state) do
-    case state.entries[entry.key] do
-      %{token: ^token} = known ->
-        {:reply, :ok, put(state, Entry.written(%{known | meta: entry.meta}, json))}
-
-      _ ->
-        {:reply, :stale, state}
-    end
-  end
+  def handle_call({:find, key}, _from, state), do: {:reply, get(state, key), state}
 
   def handle_call({:begin_write, key}, _from, state) do
-    case state.entries[key] do
+    case get(state, key) do
       nil -> {:reply, nil, state}
       entry -> {:reply, entry, put(state, %{entry | writing_since: Clock.now()})}
     end
   end
 
-  def handle_call({:find, key}, _from, state), do: {:reply, state.entries[key], state}
+  def handle_call({:set_meta, %{token: token} = entry, json}, _from, state) do
+    case get(state, entry.key) do
+      %Entry{token: ^token} = known ->
+        {:reply, :ok, put(state, Entry.written(%{known | meta: entry.meta}, json))}
+
+      _changed ->
+        {:reply, :stale, state}
+    end
+  end
 
   def handle_call({:forget, key}, _from, state) do
-    entries =
-      case {state.entries[key], key} do
-        {nil, {:member, group, member, _}} ->
-          for {{:member, ^group, ^member, _}, entry} <- state.entries, do: entry
-
-        {entry, _} ->
-          List.wrap(entry)
-      end
-
+    entries = Bindings.matching(state.bindings, key)
     {:reply, entries, Enum.reduce(entries, state, &remove(&2, &1))}
   end
 
-  def handle_call({:request_slot, name, count}, {pid, _}, state) do
+  def handle_call({:request_slot, name, count}, {pid, _tag}, state) do
     slot = {state.config.name, name, System.unique_integer([:monotonic])}
     {status, slots} = Slots.request(state.slots, slot, count, pid)
     {:reply, {status, slot}, %{state | slots: slots}}
   end
 
   @impl true
+  def handle_cast({:release, entries}, state), do: {:noreply, release(state, entries)}
+
   def handle_cast({:release_slot, slot}, state),
     do: {:noreply, %{state | slots: Slots.release(state.slots, slot)}}
 
-  def handle_cast({:release, entries}, state),
-    do: {:noreply, start_releaser(%{state | released: entries ++ state.released})}
-
-  # Renewals may overlap, so that one that hangs does not delay the next.
   @impl true
-  def handle_info(:renew, %{config: config} = state) do
-    pause = round(Renewal.interval(config) * (0.8 + 0.2 * :rand.uniform()))
+  def handle_info(:renew, state) do
+    pause = round(Renewal.interval(state.config) * (0.8 + 0.2 * :rand.uniform()))
     Process.send_after(self(), :renew, pause)
-    kept = for {_, entry} <- state.entries, kept?(config, entry), do: expire(config, entry)
-
-    for entries <- kept |> Enum.filter(& &1.lease) |> Enum.chunk_every(1_000),
-        do: Process.spawn(Renewal, :run, [config, entries, self()], [:link, priority: :high])
-
-    missing = Enum.filter(kept, &(&1.token == nil))
-    {:noreply, missing |> Enum.reduce(state, &mark_missing(&2, &1)) |> start_recovery()}
+    {:noreply, renew(state)}
   end
 
   def handle_info({:renewal, result}, state) do
     case {result, state.failing} do
       {{:error, why}, false} -> Log.write(:warning, fn -> "cannot renew leases: #{why}" end)
       {:ok, true} -> Log.write(:info, fn -> "lease renewal has recovered" end)
-      _ -> nil
+      _unchanged -> nil
     end
 
     {:noreply, %{state | failing: result != :ok}}
   end
 
   def handle_info({:outcomes, outcomes}, state) do
-    state = %{state | deferring: false}
-    {:noreply, outcomes |> Enum.reduce(state, &apply_outcome/2) |> start_recovery()}
+    state = update_in(state.repairs, &Repairs.note_outcomes/1)
+    {:noreply, outcomes |> Enum.reduce(state, &apply_outcome/2) |> start_repair()}
   end
 
-  # A recovery that reached no server has already waited, so the next one can start immediately.
-  def handle_info({:EXIT, pid, reason}, %{recovery: {pid, keys}} = state) do
-    again = if reason == {:shutdown, :unavailable}, do: keys, else: MapSet.new()
-    missing = MapSet.union(state.missing, again)
-    {:noreply, start_recovery(%{state | recovery: nil, missing: missing})}
+  def handle_info({:EXIT, pid, reason}, %{config: config} = state) do
+    cond do
+      pid == state.repairs.task ->
+        {:noreply, start_repair(%{state | repairs: Repairs.finish(state.repairs, reason)})}
+
+      pid == state.releases.task ->
+        {:noreply, %{state | releases: Releases.finish(state.releases, config)}}
+
+      pid in [config.limiter, config.feeds] ->
+        {:stop, reason, state}
+
+      # A renewal has ended.
+      true ->
+        {:noreply, state}
+    end
   end
-
-  def handle_info({:EXIT, pid, _}, %{releaser: {pid, _}} = state) do
-    {:noreply, start_releaser(%{state | releaser: nil})}
-  end
-
-  def handle_info({:EXIT, pid, reason}, %{config: config} = state)
-      when pid in [config.limiter, config.feeds],
-      do: {:stop, reason, state}
-
-  def handle_info({:EXIT, _renewal, _}, state), do: {:noreply, state}
-
-  def handle_info({{:slot_down, slot}, _, _, _, _}, state),
-    do: handle_cast({:release_slot, slot}, state)
 
   def handle_info({:DOWN, monitor, :process, _, _}, state)
-      when is_map_key(state.monitors, monitor) do
-    entry = state.entries[state.monitors[monitor]]
+      when is_map_key(state.bindings.monitors, monitor) do
+    entry = Bindings.monitored_by(state.bindings, monitor)
+
     # The process is dead already, unless somebody has killed its guard.
     Process.exit(entry.pid, :kill)
     {:noreply, drop(state, entry)}
   end
+
+  def handle_info({{:slot_down, slot}, _monitor, _, _, _}, state),
+    do: handle_cast({:release_slot, slot}, state)
 
   def handle_info(message, state) do
     Log.unexpected(state.config.name, message)
@@ -235,158 +235,55 @@ defmodule Quorate.Renewer do
   end
 
   @impl true
-  def terminate(_reason, %{config: config} = state) do
-    # Leases are no longer renewed, so stop the named processes, and then release their names.
-    with {pid, _} <- state.recovery, do: Process.exit(pid, :kill)
-    guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
+  def terminate(_reason, state) do
+    Repairs.cancel(state.repairs)
+
+    # Leases are no longer renewed, so stop the named processes, and only then release their names.
+    entries = Bindings.all(state.bindings)
+    guards = for entry <- entries, entry.guard != nil, do: entry.guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has stopped"))
-    Enum.each(guards, &await_end/1)
-    Release.run(config, stop_releaser(state) ++ Map.values(state.entries), wait_for: :all)
+    Enum.each(guards, &ProcessTree.await_exit/1)
+
+    unreleased = Releases.cancel(state.releases)
+    Release.run(state.config, unreleased ++ entries, wait_for: :all)
   end
 
-  # Returns the entries that may not have been released yet.
-  defp stop_releaser(%{releaser: nil} = state), do: state.released
+  defp renew(%{config: config} = state) do
+    kept =
+      for entry <- Bindings.all(state.bindings),
+          Entry.kept?(config, entry),
+          do: Entry.without_expired_lease(config, entry)
 
-  defp stop_releaser(%{releaser: {pid, entries}} = state) do
-    Process.exit(pid, :kill)
-    state.released ++ entries
+    # Renewals may overlap, so that one that hangs does not delay the next.
+    for entries <- kept |> Enum.filter(& &1.lease) |> Enum.chunk_every(@leases_per_renewal),
+        do: Process.spawn(Renewal, :run, [config, entries, self()], [:link, priority: :high])
+
+    missing = Enum.filter(kept, &(&1.token == nil))
+    missing |> Enum.reduce(state, &mark_missing(&2, &1)) |> start_repair()
   end
 
-  defp await_end(pid) do
-    monitor = Process.monitor(pid)
-    receive do: ({:DOWN, ^monitor, _, _, _} -> :ok)
-  end
-
-  # In `ap`, a lease that was not renewed in time may have expired at only some of the servers.
-  defp expire(config, entry) do
-    if config.mode == :ap and Guard.remaining(config, entry.renewed) <= 0,
-      do: Entry.without_lease(entry),
-      else: entry
+  defp apply_outcome({original, outcome}, state) do
+    case Outcome.handle(state.config, get(state, original.key), original, outcome) do
+      {:update, entry} -> put(state, entry)
+      {:repair, entry} -> mark_missing(state, entry)
+      {:release, entry} -> release(state, [entry])
+      :ignore -> state
+    end
   end
 
   defp mark_missing(state, entry),
-    do: put(%{state | missing: MapSet.put(state.missing, entry.key)}, entry)
+    do: %{put(state, entry) | repairs: Repairs.add(state.repairs, entry.key)}
 
-  defp start_recovery(%{recovery: nil, config: config} = state) do
-    entries =
-      for key <- state.missing,
-          %{token: nil, lost: false} = entry <- [state.entries[key]],
-          do: entry
+  defp start_repair(state),
+    do: %{state | repairs: Repairs.start(state.repairs, state.config, state.bindings)}
 
-    recovery =
-      if entries != [] do
-        {:ok, pid} = Task.start_link(Repair, :run, [config, entries, self()])
-        {pid, state.missing}
-      end
+  defp drop(state, entry), do: state |> remove(entry) |> release([entry])
 
-    %{state | recovery: recovery, missing: MapSet.new()}
-  end
+  defp release(state, entries),
+    do: %{state | releases: Releases.add(state.releases, state.config, entries)}
 
-  defp start_recovery(state), do: state
-
-  # Applies the outcome of a renewal or recovery, unless the entry has since been removed or
-  # changed.
-  defp apply_outcome({original, outcome}, state) do
-    entry = state.entries[original.key]
-
-    if entry && kept?(state.config, entry) && unchanged?(entry, original),
-      do: apply_outcome(state, entry, outcome),
-      else: discard(state, entry, outcome)
-  end
-
-  # Unlike a recovery, a renewal must count even if the metadata keeps changing.
-  defp unchanged?(entry, %{pid: pid, lease: lease, token: token} = original) do
-    match?(%{pid: ^pid, lease: ^lease, token: ^token}, entry) and
-      (token != nil or entry.meta == original.meta)
-  end
-
-  defp apply_outcome(state, entry, {:renewed, sent}) do
-    renewed = max(entry.renewed, sent)
-    if entry.guard, do: Guard.renew(entry.guard, renewed)
-    put(state, %{entry | renewed: renewed})
-  end
-
-  defp apply_outcome(state, entry, {:changed, new}) do
-    if entry.deferred and new.token != nil,
-      do: Log.write(:info, fn -> "#{inspect(entry.pid)} has joined #{inspect(entry.name)}" end)
-
-    fields = [:lease, :former, :token, :former_grants, :digest, :deferred, :rejection]
-    # With the same fencing token, the application may have written a newer revision meanwhile.
-    fields = if new.token == entry.token, do: fields, else: fields ++ @written
-    apply_outcome(state, Map.merge(entry, Map.take(new, fields)), {:renewed, new.renewed})
-  end
-
-  defp apply_outcome(state, entry, {:rewritten, new}) do
-    if entry.meta === new.meta,
-      do: put(state, Map.merge(entry, Map.take(new, @written))),
-      else: state
-  end
-
-  defp apply_outcome(state, entry, {:rejected, new, why}) do
-    if why != entry.rejection do
-      Log.write(:error, fn ->
-        "#{inspect(entry.pid)} is not listed under #{inspect(entry.name)}, because the registry " <>
-          "rejects the entry: #{why}. The client tries again at each renewal"
-      end)
-    end
-
-    apply_outcome(state, entry, {:changed, %{new | rejection: why}})
-  end
-
-  defp apply_outcome(state, entry, {:missing, new}) do
-    state = apply_outcome(state, entry, {:changed, new})
-    mark_missing(state, state.entries[entry.key])
-  end
-
-  defp apply_outcome(state, entry, {:lost, winner, records}) do
-    Guard.stop(entry.guard, winner, "its registration was removed from the registry")
-    put(state, %{Entry.without_token(entry) | lost: true, records: records})
-  end
-
-  # A recovery has restored an entry that was since removed, or now has another lease or metadata.
-  defp discard(state, entry, {:changed, %{token: token} = new}) when token != nil do
-    cond do
-      entry == nil or new.lease not in Entry.leases(entry) ->
-        release(state, Entry.except(new, entry))
-
-      # The old metadata may have overwritten the new metadata.
-      entry.meta != new.meta ->
-        put(state, Entry.without_token(entry))
-
-      true ->
-        state
-    end
-  end
-
-  defp discard(state, _, _), do: state
-
-  defp add(state, entry) do
-    guard = if Entry.guarded?(entry), do: Guard.start(state.config, entry)
-    monitor = Process.monitor(guard || entry.pid)
-    state = %{state | monitors: Map.put(state.monitors, monitor, entry.key)}
-    put(state, %{entry | guard: guard, monitor: monitor})
-  end
-
-  defp put(state, entry), do: %{state | entries: Map.put(state.entries, entry.key, entry)}
-
-  defp remove(state, entry) do
-    Process.demonitor(entry.monitor, [:flush])
-    if entry.guard, do: Guard.dismiss(entry.guard)
-    monitors = Map.delete(state.monitors, entry.monitor)
-    %{state | entries: Map.delete(state.entries, entry.key), monitors: monitors}
-  end
-
-  defp drop(state, entry), do: state |> remove(entry) |> release(entry)
-
-  defp release(state, entry), do: start_releaser(%{state | released: [entry | state.released]})
-
-  # Runs one task at a time, which bounds the number of connections when many processes exit.
-  defp start_releaser(%{releaser: nil, released: [_ | _]} = state) do
-    %{config: config, released: entries} = state
-    renewer = self()
-    {:ok, pid} = Task.start_link(fn -> release_later(renewer, Release.retry(config, entries)) end)
-    %{state | releaser: {pid, entries}, released: []}
-  end
-
-  defp start_releaser(state), do: state
+  defp get(state, key), do: Bindings.get(state.bindings, key)
+  defp add(state, entry), do: update_in(state.bindings, &Bindings.add(&1, state.config, entry))
+  defp put(state, entry), do: update_in(state.bindings, &Bindings.put(&1, entry))
+  defp remove(state, entry), do: update_in(state.bindings, &Bindings.remove(&1, entry))
 end

@@ -1,35 +1,157 @@
 defmodule Quorate.Repair do
   @moduledoc false
   # Restores entries that are missing from the registry: memberships in both modes, and names in
-  # `ap`. Creates a lease for each entry that needs one, and then registers the entries in batches.
+  # `ap` (protocol H2, H4). This runs in a task of `Quorate.Renewer`, and takes a batch at a time:
   #
-  # A renewer runs one recovery at a time. Concurrent recoveries would take a name from each other's
-  # leases, which would invalidate its fencing token and stop the process.
+  # 1. Each entry gets a lease if it needs one.
+  # 2. One request registers all entries of the batch.
+  # 3. A name may be taken by a former lease of its own process, or by a dead local process. A
+  #    second request *takes over* those names, by naming the fencing token that it replaces.
+  #
+  # A *claim* is `{entry, replaced}`, with that fencing token, or with `nil` in the first request.
 
-  alias Quorate.{Client, Entry, JSON, Owner}
+  alias Quorate.{Client, Entry, JSON, Owner, Response}
 
   # New leases are not renewed until their batch completes, so batches must be small.
   @batch_size 250
-  # Half of the server's limit, which leaves room for the fencing tokens of a second round.
+  # Half of the server's limit, which leaves room for the fencing tokens of the second request.
   @batch_bytes 512 * 1024
+  @empty_batch %{entries: [], count: 0, bytes: 0}
+  @concurrently [max_concurrency: 16, timeout: :infinity]
 
   @doc """
-  Sends the renewer the same outcomes as `Quorate.Renewal.run/3`, or `{:rejected, entry, why}`. Exits
-  if no server responds, because the list of entries may be outdated when the outage ends.
+  Sends the renewer `{:outcomes, [{entry, outcome}]}`; see `t:Quorate.Outcome.t/0`. Exits if no
+  server responds, because the list of entries may be outdated when the outage ends.
   """
   def run(config, entries, renewer) do
-    for entries <- entries |> Enum.sort_by(&(not Entry.name?(&1))) |> batches() do
-      options = [max_concurrency: 16, timeout: :infinity]
+    {names, memberships} = Enum.split_with(entries, &Entry.name?/1)
 
-      prepared =
-        entries
-        |> Task.async_stream(&{&1, prepare(config, &1)}, options)
-        |> Enum.flat_map(fn {:ok, result} -> ready(result, renewer) end)
-
-      {original, leased} = Enum.unzip(prepared)
-      outcomes = Enum.zip(original, register(config, Enum.map(leased, &{&1, nil})))
+    for batch <- batches(names ++ memberships) do
+      {originals, leased} = config |> prepare_all(batch, renewer) |> Enum.unzip()
+      claims = for entry <- leased, do: {entry, nil}
+      outcomes = Enum.zip(originals, register(config, claims))
       send(renewer, {:outcomes, outcomes})
-      withdraw(config, for({entry, {:lost, _, _}} <- outcomes, do: entry))
+
+      lost = for {entry, {:lost, _winner, _records}} <- outcomes, do: entry
+      withdraw(config, lost)
+    end
+  end
+
+  defp batches(entries),
+    do: Stream.chunk_while(entries, @empty_batch, &fill_batch/2, &{:cont, &1.entries, nil})
+
+  defp fill_batch(entry, batch) do
+    size = byte_size(JSON.encode(command({entry, nil})))
+
+    if batch.count == @batch_size or (batch.count > 0 and batch.bytes + size > @batch_bytes),
+      do: {:cont, batch.entries, add(@empty_batch, entry, size)},
+      else: {:cont, add(batch, entry, size)}
+  end
+
+  defp add(batch, entry, size),
+    do: %{entries: [entry | batch.entries], count: batch.count + 1, bytes: batch.bytes + size}
+
+  # Returns `{original, entry with a lease}` for each entry that can be registered now.
+  defp prepare_all(config, entries, renewer) do
+    entries
+    |> Task.async_stream(&{&1, prepare(config, &1)}, @concurrently)
+    |> Enum.flat_map(fn {:ok, {original, result}} ->
+      case result do
+        {:ok, leased} ->
+          [{original, leased}]
+
+        :yields_to_twin ->
+          []
+
+        {:error, {:refused, why}} ->
+          send(renewer, {:outcomes, [{original, {:rejected, original, why}}]})
+          []
+
+        {:error, {:unavailable, _why}} ->
+          exit({:shutdown, :unavailable})
+      end
+    end)
+  end
+
+  # A twin is another process with the same member id. Twins must not keep taking the membership
+  # from each other, so the one that joined earlier waits until the member is absent.
+  defp prepare(config, entry) do
+    case Entry.twin?(config, entry) do
+      {:ok, false} -> Entry.with_lease(config, entry)
+      {:ok, true} -> :yields_to_twin
+      {:error, _} = error -> error
+    end
+  end
+
+  # Returns the outcome of each claim, in order.
+  defp register(_config, []), do: []
+
+  defp register(config, claims) do
+    results = Enum.zip_with(claims, send_batch(config, claims), &classify/2)
+    takeovers = for {:take_over, claim} <- results, do: claim
+    fill_in(results, register(config, takeovers))
+  end
+
+  # Replaces each `:take_over` with the outcome of that takeover.
+  defp fill_in([], []), do: []
+  defp fill_in([{:take_over, _} | rest], [outcome | later]), do: [outcome | fill_in(rest, later)]
+  defp fill_in([outcome | rest], later), do: [outcome | fill_in(rest, later)]
+
+  # Returns the server's result for each claim, or `:no_response`.
+  defp send_batch(config, claims) do
+    case Client.call(config, "POST", "/batch?", %{commands: Enum.map(claims, &command/1)}) do
+      {:ok, 200, %{"results" => results}} ->
+        results
+
+      # No server has checked a deferred join yet, and one invalid command fails the whole batch.
+      {:ok, status, _problem} when status in [400, 403, 413, 422] and length(claims) > 1 ->
+        {first, second} = Enum.split(claims, div(length(claims), 2))
+        send_batch(config, first) ++ send_batch(config, second)
+
+      {:ok, _status, problem} ->
+        List.duplicate(problem, length(claims))
+
+      {:error, _why} ->
+        List.duplicate(:no_response, length(claims))
+    end
+  end
+
+  defp command({%{key: {:member, group, member, _pid}} = entry, nil}),
+    do: %{join: Map.merge(Entry.body(entry), %{group: group, member: member})}
+
+  defp command({%{key: {:name, name}} = entry, replaced}),
+    do: %{register: Map.merge(Entry.body(entry), %{name: name, token: replaced})}
+
+  defp classify({entry, replaced}, result) do
+    case result do
+      %{"entry" => json} ->
+        {:changed, Entry.written(entry, json)}
+
+      %{"code" => "name_taken", "current" => current} ->
+        classify_taken(entry, replaced, current)
+
+      # The client has failed over to a server that does not know the lease.
+      %{"code" => code} when code in ~w(lease_unknown lease_expired) ->
+        {:missing, Entry.without_lease(entry)}
+
+      # The batch may have been applied, so the entry keeps its new lease.
+      :no_response ->
+        {:missing, entry}
+
+      problem ->
+        {:rejected, entry, Response.describe(problem)}
+    end
+  end
+
+  defp classify_taken(entry, replaced, current) do
+    # The owner is `nil` if it is a dead local process.
+    owner = Owner.parse(current["owner"])
+
+    cond do
+      owner not in [entry.pid, nil] -> {:lost, owner, []}
+      replaced == nil -> {:take_over, {entry, current["token"]}}
+      # The takeover has failed too. The entry stays missing, so the next renewal tries again.
+      true -> {:changed, entry}
     end
   end
 
@@ -38,99 +160,10 @@ defmodule Quorate.Repair do
   defp withdraw(config, entries) do
     commands =
       for %{key: {:name, name}} = entry <- entries,
-          {_, token} <- entry.former_grants,
+          {_lease, token} <- entry.former_grants,
           do: %{unregister: %{name: name, token: token}}
 
     for commands <- Enum.chunk_every(commands, @batch_size),
         do: Client.call(config, "POST", "/batch?", %{commands: commands})
   end
-
-  defp batches(entries) do
-    add = fn entry, {batch, count, bytes} ->
-      size = byte_size(JSON.encode(command({entry, nil})))
-
-      if count == @batch_size or (count > 0 and bytes + size > @batch_bytes),
-        do: {:cont, batch, {[entry], 1, size}},
-        else: {:cont, {[entry | batch], count + 1, bytes + size}}
-    end
-
-    Stream.chunk_while(entries, {[], 0, 0}, add, &{:cont, elem(&1, 0), nil})
-  end
-
-  # A twin is another process with the same member id. Twins must not keep taking the membership
-  # from each other, so the one that joined earlier waits until the member is absent.
-  defp prepare(config, entry) do
-    with {:ok, false} <- Entry.twin?(config, entry), do: Entry.with_lease(config, entry)
-  end
-
-  defp ready({original, {:ok, %Entry{} = entry}}, _), do: [{original, entry}]
-  defp ready({_, {:ok, _has_twin}}, _), do: []
-  defp ready({_, {:error, {:unavailable, _}}}, _), do: exit({:shutdown, :unavailable})
-
-  defp ready({original, {:error, {:refused, why}}}, renewer) do
-    send(renewer, {:outcomes, [{original, {:rejected, original, why}}]})
-    []
-  end
-
-  # Takes entries, each with the token that it replaces or `nil`, and returns their outcomes.
-  defp register(_, []), do: []
-
-  defp register(config, claims) do
-    outcomes = Enum.zip_with(claims, send_batch(config, claims), &classify/2)
-    handovers = register(config, for({:hand_over, claim} <- outcomes, do: claim))
-
-    {outcomes, []} =
-      Enum.map_reduce(outcomes, handovers, fn
-        {:hand_over, _}, [outcome | rest] -> {outcome, rest}
-        outcome, rest -> {outcome, rest}
-      end)
-
-    outcomes
-  end
-
-  defp send_batch(config, claims) do
-    case Client.call(config, "POST", "/batch?", %{commands: Enum.map(claims, &command/1)}) do
-      {:ok, 200, %{"results" => results}} ->
-        results
-
-      # No server has checked a deferred join yet, and one invalid command fails the whole batch.
-      {:ok, status, _} when status in [400, 403, 413, 422] and length(claims) > 1 ->
-        {first, second} = Enum.split(claims, div(length(claims), 2))
-        send_batch(config, first) ++ send_batch(config, second)
-
-      {:ok, _, problem} ->
-        Enum.map(claims, fn _ -> problem end)
-
-      {:error, _} ->
-        Enum.map(claims, fn _ -> :error end)
-    end
-  end
-
-  defp command({%{key: {:member, group, member, _}} = entry, nil}),
-    do: %{join: Map.merge(Entry.body(entry), %{group: group, member: member})}
-
-  defp command({%{key: {:name, name}} = entry, token}),
-    do: %{register: Map.merge(Entry.body(entry), %{name: name, token: token})}
-
-  defp classify({entry, _}, %{"entry" => json}), do: {:changed, Entry.written(entry, json)}
-
-  # Take the name over if it belongs to a former lease of this process, or to a dead local process.
-  defp classify({entry, replaced}, %{"code" => "name_taken", "current" => current}) do
-    owner = Owner.parse(current["owner"])
-
-    cond do
-      owner not in [entry.pid, nil] -> {:lost, owner, []}
-      replaced == nil -> {:hand_over, {entry, current["token"]}}
-      true -> {:changed, entry}
-    end
-  end
-
-  # The client has failed over to a server that does not know the lease.
-  defp classify({entry, _}, %{"code" => code}) when code in ~w(lease_unknown lease_expired),
-    do: {:missing, Entry.without_lease(entry)}
-
-  # No server responded. The batch may have been applied, so the entry keeps its new lease.
-  defp classify({entry, _}, :error), do: {:missing, entry}
-  # The next renewal tries again.
-  defp classify({entry, _}, problem), do: {:rejected, entry, Client.describe(problem)}
 end

@@ -34,8 +34,9 @@ defmodule Quorate.Shards do
   #
   # - `Pool`: the options and the keys.
   # - `Plan`, `Failures`: the decisions, as pure functions.
-  # - `Worker`: the process that acts on those decisions.
+  # - `Worker`, `Claims`: the process that acts on those decisions, and its record of shards.
   # - `Member`, `Holder`: the processes that hold the membership and each shard's name.
+  # - `Parent`: the process that starts and stops a shard's child.
 
   alias Quorate.Shards.{Pool, Worker}
 
@@ -84,6 +85,7 @@ defmodule Quorate.Shards do
       timeout ->
         Process.demonitor(monitor, [:flush])
 
+        # The reply may have arrived just before the alias was removed.
         receive do
           {^monitor, child} -> {:ok, child}
         after

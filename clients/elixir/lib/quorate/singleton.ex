@@ -31,7 +31,38 @@ defmodule Quorate.Singleton do
   """
 
   use GenServer
-  alias Quorate.{Child, Guard, Renewer, Log, Watcher}
+  alias Quorate.{Child, Guard, Log, ProcessTree, Renewer, Validity, Watcher}
+
+  defmodule State do
+    @moduledoc false
+    # A singleton is in one of three phases:
+    #
+    # - *Waiting*: `pid` is `nil`. It starts the child when the watcher reports that the name is
+    #   free, or when the timer fires. The child's own start registers the name, or fails.
+    # - *Running*: `pid` is the child. There is never a second child before the first has ended.
+    # - *Idle*: `watcher` is `nil`, because the child has returned `:ignore`. This is final.
+
+    @typedoc """
+    - `spec`: the child's specification, with the `:via` name among its arguments.
+    - `guard`: the monitored guard of the child's name. There is none without a child.
+    - `owner`: the name's owner as last reported by the watcher.
+    - `timer`: the timer of the next attempt to start the child.
+    - `logged`: the last reason to wait that was logged.
+    """
+    @type t :: %__MODULE__{
+            name: Quorate.key(),
+            mode: :ap | :cp,
+            spec: Supervisor.child_spec(),
+            watcher: pid | nil,
+            pid: pid | nil,
+            guard: pid | nil,
+            owner: Quorate.owner() | nil,
+            timer: reference | nil,
+            logged: Quorate.owner() | :unavailable | nil
+          }
+    @enforce_keys [:name, :mode, :spec, :watcher]
+    defstruct @enforce_keys ++ [:pid, :guard, :owner, :timer, :logged]
+  end
 
   # In `cp`, retry at this interval in case the watch did not report that the name is free.
   @recheck_interval 30_000
@@ -72,9 +103,7 @@ defmodule Quorate.Singleton do
     {config, _, text} = Quorate.split(name)
     {:ok, watcher} = Watcher.start_link(config, :owner, name, text, hold_max: @owner_timeout)
 
-    # `guard`: the child's guard. `logged`: the last reason to wait that was logged.
-    state = %{name: name, mode: config.mode, spec: child, watcher: watcher}
-    state = Map.merge(state, %{pid: nil, guard: nil, owner: nil, timer: nil, logged: nil})
+    state = %State{name: name, mode: config.mode, spec: child, watcher: watcher}
     {:ok, state, {:continue, :start}}
   end
 
@@ -95,7 +124,8 @@ defmodule Quorate.Singleton do
       # If the watch has not reported an owner yet, retry soon. The owner has only just registered,
       # and may exit before the watch sees it.
       {:error, {:already_started, _}} ->
-        state |> log_owner() |> wait(if(state.owner, do: @recheck_interval, else: @retry))
+        delay = if state.owner, do: @recheck_interval, else: @retry
+        wait(log_owner(state), delay)
 
       {:error, reason} ->
         failed(reason, state)
@@ -110,6 +140,7 @@ defmodule Quorate.Singleton do
   end
 
   defp start_again(state) do
+    # The watcher may still show the child that has just ended.
     owner = if state.owner != state.pid, do: state.owner
     start(%{state | pid: nil, guard: nil, owner: owner})
   end
@@ -122,16 +153,18 @@ defmodule Quorate.Singleton do
       %{pid: ^pid, guard: guard} ->
         Process.monitor(guard)
         Guard.set_parent(guard)
-        Guard.follow(guard, child(state))
+        Guard.follow(guard, child_tree(state))
         {:noreply, %{state | guard: guard}}
 
+      # The child has either ignored its name, or has already exited and its signal will follow.
       _ ->
         if Process.alive?(pid), do: {:stop, unnamed, state}, else: {:noreply, state}
     end
   end
 
   defp failed({:quorate, :unavailable, why}, state),
-    do: state |> log(:unavailable, :warning, "no server is available: #{why}") |> wait(@retry)
+    do:
+      state |> log_once(:unavailable, :warning, "no server is available: #{why}") |> wait(@retry)
 
   # The name was lost while the child was still starting.
   defp failed({:quorate, :name_lost, _, _}, state), do: wait(state, @retry)
@@ -146,12 +179,12 @@ defmodule Quorate.Singleton do
 
   defp log_owner(%{owner: owner} = state) do
     where = if is_pid(owner), do: " on #{node(owner)}"
-    log(state, owner, :info, "#{inspect(owner)}#{where} has it")
+    log_once(state, owner, :info, "#{inspect(owner)}#{where} has it")
   end
 
-  defp log(%{logged: reason} = state, reason, _, _), do: state
+  defp log_once(%{logged: reason} = state, reason, _, _), do: state
 
-  defp log(%{name: name} = state, reason, level, text) do
+  defp log_once(%{name: name} = state, reason, level, text) do
     Log.write(level, fn -> "the singleton is waiting for #{inspect(name)}: #{text}" end)
     %{state | logged: reason}
   end
@@ -160,7 +193,7 @@ defmodule Quorate.Singleton do
   # and the guard exits only after the child's workers.
   @impl true
   def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
-    guard_reason = guard && receive(do: ({:DOWN, _, _, ^guard, reason} -> reason))
+    guard_reason = if guard, do: await_guard(guard)
 
     if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
       do: start_again(state),
@@ -175,9 +208,10 @@ defmodule Quorate.Singleton do
       # Somebody has called `Quorate.unregister_name/1`. The child must not run without the name.
       Process.alive?(pid) ->
         {config, name, _} = Quorate.split(state.name)
-        stop_child(state, {:quorate, :name_lost, name, nil}, Guard.time_to_stop(config))
+        stop_child(state, {:quorate, :name_lost, name, nil}, Validity.time_to_stop(config.ttl))
         start_again(state)
 
+      # The child has exited on its own, and its signal will follow.
       true ->
         {:noreply, %{state | guard: nil}}
     end
@@ -187,6 +221,7 @@ defmodule Quorate.Singleton do
   # This exit comes from a child that failed to acquire the name.
   def handle_info({:EXIT, _, _}, state), do: {:noreply, state}
 
+  # The guard leaves the signal to the parent; see `Quorate.Guard.set_parent/1`.
   def handle_info({:stop_child, pid, reason}, state) do
     Process.exit(pid, reason)
     {:noreply, state}
@@ -222,12 +257,18 @@ defmodule Quorate.Singleton do
   def terminate(_, state), do: stop_child(state, :shutdown, state.spec.shutdown)
 
   defp stop_child(state, reason, time) do
-    if state.guard, do: Guard.follow(state.guard, child(state))
-    Guard.shut_down(child(state), reason, time, state.name)
+    if state.guard, do: Guard.follow(state.guard, child_tree(state))
+    ProcessTree.shut_down(child_tree(state), reason, time, state.name)
   end
 
-  defp child(state) do
+  defp await_guard(guard) do
+    receive do
+      {:DOWN, _, _, ^guard, reason} -> reason
+    end
+  end
+
+  defp child_tree(state) do
     {config, _, _} = Quorate.split(state.name)
-    %{pid: state.pid, workers: [], renewer: Process.whereis(config.name), ttl: config.ttl}
+    %ProcessTree{pid: state.pid, renewer: Process.whereis(config.name), ttl: config.ttl}
   end
 end

@@ -6,11 +6,23 @@ defmodule Quorate.View do
   # - An unsure server may be missing live entries, because it is partitioned or all servers have
   #   restarted. So an entry that is missing or expired there is retained until a server is sure.
 
-  # `shown` has the entries that the server lists, and `missing` has the retained entries. Both map
-  # a name or `{group, member}` to its entry. `shown` is a tree, so that no list has to sort it.
+  @typedoc """
+  - `shown`: the entries that the server lists. This is a tree, so that no list has to sort it.
+  - `missing`: the retained entries. Once the view is synced, none of them is also in `shown`, and
+    there are none while the server is sure.
+  - `synced`: true once the stream has sent its complete state.
+  - `unsure`: true while the server reports that it is unsure.
+  """
+  @type t :: %__MODULE__{
+          shown: :gb_trees.tree(key, map),
+          missing: %{key => map},
+          synced: boolean,
+          unsure: boolean
+        }
+  @type key :: String.t() | {group :: String.t(), member :: String.t()}
   defstruct shown: :gb_trees.empty(), missing: %{}, synced: false, unsure: false
 
-  @doc "Returns the view for a new stream."
+  @doc "Returns the view for a new stream, which retains all entries until that stream is synced."
   def restart(%{synced: true} = view), do: %__MODULE__{missing: Map.new(entries(view))}
   def restart(view), do: %__MODULE__{missing: view.missing}
 
@@ -22,19 +34,29 @@ defmodule Quorate.View do
   def drop_missing(view), do: %{view | missing: %{}}
 
   @doc "Applies an event of the stream."
-  def update(view, "state", %{"entries" => entries}),
-    do: %{view | shown: Enum.reduce(entries, view.shown, &:gb_trees.enter(key(&1), &1, &2))}
+  def update(view, "state", %{"entries" => entries}) do
+    shown =
+      Enum.reduce(entries, view.shown, fn entry, shown ->
+        :gb_trees.enter(key(entry), entry, shown)
+      end)
 
-  def update(view, "synced", _),
-    do: trust(%{view | synced: true, missing: Map.drop(view.missing, :gb_trees.keys(view.shown))})
+    %{view | shown: shown}
+  end
 
-  def update(view, "sure", _), do: trust(%{view | unsure: false})
-  def update(view, "unsure", _), do: %{view | unsure: true}
-  def update(view, "change", %{"changes" => all}), do: trust(Enum.reduce(all, view, &change/2))
-  def update(view, _, _), do: view
+  def update(view, "synced", _data) do
+    missing = Map.drop(view.missing, :gb_trees.keys(view.shown))
+    drop_missing_if_sure(%{view | synced: true, missing: missing})
+  end
 
-  defp trust(%{synced: true, unsure: false} = view), do: drop_missing(view)
-  defp trust(view), do: view
+  def update(view, "change", %{"changes" => changes}),
+    do: changes |> Enum.reduce(view, &change/2) |> drop_missing_if_sure()
+
+  def update(view, "sure", _data), do: drop_missing_if_sure(%{view | unsure: false})
+  def update(view, "unsure", _data), do: %{view | unsure: true}
+  def update(view, _unknown_event, _data), do: view
+
+  defp drop_missing_if_sure(%{synced: true, unsure: false} = view), do: drop_missing(view)
+  defp drop_missing_if_sure(view), do: view
 
   defp change(%{"kind" => kind, "entry" => entry}, view)
        when kind in ~w(registered updated joined) do
@@ -54,6 +76,7 @@ defmodule Quorate.View do
       {:error, _} ->
         view
 
+      # The holder may be renewing its lease at servers that this server cannot reach.
       {{old, shown}, "lease_expired"} ->
         %{view | shown: shown, missing: Map.put(view.missing, key, old)}
 

@@ -7,11 +7,26 @@ defmodule Quorate.Watcher do
   # is false, so a slow receiver builds up no backlog here, and delays no other watcher.
 
   use GenServer
-  alias Quorate.{Client, Feed, Feeds, Name}
+  alias Quorate.{Client, ClientConfig, Feed, Feeds}
+  alias Quorate.Feed.Topic
 
-  # - `key`: the name or group as the receiver wrote it.
-  # - `active`: true, `:once`, or false until the receiver asks for the next message.
-  # - `version`: the feed's version of the last value that has arrived.
+  @typedoc """
+  - `key`: the name or group as the receiver wrote it.
+  - `active`: true, `:once`, or false until the receiver asks for the next message.
+  - `feed`: the monitored feed of the topic.
+  - `version`: the version of the last value from that feed. Versions of two feeds do not compare.
+  - `last_sent`: the receiver's value, which is never sent twice in a row.
+  """
+  @type t :: %__MODULE__{
+          config: ClientConfig.t(),
+          topic: Topic.t(),
+          key: Quorate.key(),
+          receiver: pid,
+          active: boolean | :once,
+          feed: pid | nil,
+          version: pos_integer | nil,
+          last_sent: :nothing | term
+        }
   @enforce_keys [:config, :topic, :key, :receiver, :active]
   defstruct @enforce_keys ++ [feed: nil, version: nil, last_sent: :nothing]
 
@@ -21,11 +36,7 @@ defmodule Quorate.Watcher do
   that is missing at an unsure server. For `:active`, see `Quorate.watch/3`.
   """
   def start_link(config, subject, key, target, options \\ []) do
-    topic = %{
-      subject: subject,
-      filters: filters(subject, target),
-      hold_max: Keyword.get(options, :hold_max, :infinity)
-    }
+    topic = Topic.new!(subject, target, Keyword.get(options, :hold_max, :infinity))
 
     GenServer.start_link(__MODULE__, %__MODULE__{
       config: config,
@@ -38,19 +49,6 @@ defmodule Quorate.Watcher do
 
   @doc "Lets a watcher with `active: :once` send one more message."
   def next(watcher), do: GenServer.cast(watcher, :next)
-
-  defp filters(:owner, name), do: [name: name]
-  defp filters(:members, group), do: [group: group]
-
-  defp filters(:entries, [_ | _] = filters) do
-    for {kind, term} <- Keyword.validate!(filters, [:name, :name_prefix, :group]),
-        do: {kind, if(kind == :name_prefix, do: term, else: Name.text(term))}
-  end
-
-  defp filters(:entries, other) do
-    raise ArgumentError,
-          ~s(Quorate: :entries takes filters such as [name: "settings"], not #{inspect(other)})
-  end
 
   @impl true
   def init(state) do

@@ -2,6 +2,9 @@ defmodule Quorate.Shards.Failures do
   @moduledoc false
   # Decides when a worker is failing, and for how long. All times are monotonic, in ms.
   #
+  # A worker is *failing* if as many shards as its share have failed within a minute. It then leaves
+  # its shards to other workers for a *pause*, which doubles if the worker soon fails again.
+  #
   # - Only the last failure of each shard counts, so one poisoned shard cannot fill a larger share.
   # - A handler that has outlived all those failures shows that the worker itself is healthy.
 
@@ -10,7 +13,15 @@ defmodule Quorate.Shards.Failures do
   @pause_max 300_000
   @recovery_time 5_000
 
-  # `times`: the last failure of each shard. `pause`, `until`: the length and end of the last pause.
+  @typedoc """
+  - `times`: the last failure of each shard since the last pause began.
+  - `pause`, `until`: the length and the end of the last pause. Both are set, or neither.
+  """
+  @type t :: %__MODULE__{
+          times: %{non_neg_integer => integer},
+          pause: pos_integer | nil,
+          until: integer | nil
+        }
   defstruct times: %{}, pause: nil, until: nil
 
   @doc "Returns whether the worker is within a pause."
@@ -22,6 +33,8 @@ defmodule Quorate.Shards.Failures do
   """
   def record(failures, index, share, starts, now) do
     times = Map.put(failures.times, index, now)
+
+    # The start of the latest `share` failures, or nil if there have been fewer.
     since = times |> Map.values() |> Enum.sort(:desc) |> Enum.at(max(share, 1) - 1)
 
     cond do

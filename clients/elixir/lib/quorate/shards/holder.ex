@@ -3,11 +3,31 @@ defmodule Quorate.Shards.Holder do
   # The process that registers one shard's name. The client releases the name when the holder has
   # exited, and kills the holder and its descendants when the name is lost.
   #
-  # The child's parent is another process below the holder, because a parent is blocked while its
-  # child is in `init/1` or in its grace period, and the holder has to notice a loss meanwhile.
+  # The child's parent is a `Quorate.Shards.Parent` below the holder, because a parent is blocked
+  # while its child is in `init/1` or in its grace period, and the holder has to notice a loss
+  # meanwhile. The holder exits by returning from `loop/1`.
 
-  alias Quorate.{Child, Guard}
-  alias Quorate.Shards.Pool
+  alias Quorate.{Child, Validity}
+  alias Quorate.Shards.{Parent, Pool}
+
+  @typedoc """
+  - `index`, `name`, `token`: the shard, its name in the registry, and the claim's fencing token.
+  - `phase`: the child's progress, which only moves forwards.
+  - `parent`, `shutdown`: the child's parent and `:shutdown` value. Both are `nil` exactly in the
+    phase `:claimed`.
+  """
+  @type t :: %__MODULE__{
+          pool: Pool.t(),
+          index: non_neg_integer,
+          name: String.t(),
+          token: pos_integer,
+          worker: pid,
+          phase: :claimed | :starting | :running | :stopping,
+          parent: pid | nil,
+          shutdown: timeout | :brutal_kill | nil
+        }
+  @enforce_keys [:pool, :index, :name, :token, :worker]
+  defstruct @enforce_keys ++ [phase: :claimed, parent: nil, shutdown: nil]
 
   @check_interval 1_000
 
@@ -35,21 +55,12 @@ defmodule Quorate.Shards.Holder do
       send(worker, {:claimed, self(), token})
       :timer.send_interval(@check_interval, :check)
 
-      # `phase`: `:claimed`, `:starting`, `:running` or `:stopping`.
-      loop(%{
-        pool: pool,
-        index: index,
-        name: Pool.shard_name(pool, index),
-        token: token,
-        worker: worker,
-        phase: :claimed,
-        parent: nil,
-        shutdown: nil
-      })
+      name = Pool.shard_name(pool, index)
+      loop(%__MODULE__{pool: pool, index: index, name: name, token: token, worker: worker})
     end
   end
 
-  defp loop(%{worker: worker, parent: parent} = state) do
+  defp loop(%__MODULE__{worker: worker, parent: parent} = state) do
     receive do
       {:run, ^worker} ->
         loop(start_child(state))
@@ -89,8 +100,7 @@ defmodule Quorate.Shards.Holder do
 
   defp start_child(%{name: name} = state) do
     spec = Child.spec!(state.pool.child, shard: state.index, token: state.token)
-    holder = self()
-    parent = spawn_link(fn -> run_child(spec, name, holder) end)
+    parent = Parent.start_link(spec, name)
     %{state | phase: :starting, parent: parent, shutdown: spec.shutdown}
   catch
     _kind, reason -> exit({:failed, {reason, __STACKTRACE__}})
@@ -114,40 +124,7 @@ defmodule Quorate.Shards.Holder do
 
   defp lose(state, reason) do
     send(state.worker, {:lost, self()})
-    Quorate.stop_child(state.parent, reason, Guard.time_to_stop(state.pool), name: state.name)
-  end
-
-  # The functions below run in the parent of a child.
-  defp run_child(%{start: {module, function, arguments}} = spec, name, holder) do
-    Process.flag(:trap_exit, true)
-
-    child =
-      case apply(module, function, arguments) do
-        {:ok, child} -> child
-        {:ok, child, _info} -> child
-        other -> exit({:child_not_started, other})
-      end
-
-    # A child that was started without a link would otherwise outlive a lost shard.
-    Process.link(child)
-    send(holder, {:started, self()})
-    supervise(child, spec.shutdown, name)
-  end
-
-  defp supervise(child, shutdown, name) do
-    receive do
-      {:which_child, reply_to} ->
-        send(reply_to, {reply_to, child})
-        supervise(child, shutdown, name)
-
-      {:EXIT, ^child, reason} ->
-        exit({:child_ended, reason})
-
-      {:EXIT, _, reason} when reason != :normal ->
-        Quorate.stop_child(child, reason, shutdown, name: name)
-
-      _other ->
-        supervise(child, shutdown, name)
-    end
+    grace_period = Validity.time_to_stop(state.pool.ttl)
+    Quorate.stop_child(state.parent, reason, grace_period, name: state.name)
   end
 end

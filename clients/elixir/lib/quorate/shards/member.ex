@@ -8,24 +8,36 @@ defmodule Quorate.Shards.Member do
   # - It repeats the same write only once a second, because the view may merely be behind.
   # - The client restores a member that is missing.
 
+  alias Quorate.Clock
   alias Quorate.Shards.{Plan, Pool}
+
+  @typedoc """
+  - `next`: the reason for the next write. Only with `:compare` does the write depend on the view.
+  - `wanted`: the metadata that the worker wants.
+  - `shown`: the metadata in the worker's view, or `nil` while the member is missing there.
+  - `sent`, `retry_at`: the metadata of the last attempt, and the earliest time to repeat it.
+    `retry_at` is set whenever `sent` is.
+  - `logged`: true if the current series of failed writes has been logged.
+  """
+  @type t :: %__MODULE__{
+          pool: Pool.t(),
+          worker: pid,
+          next: :first_join | :rejoin | :compare,
+          wanted: map,
+          shown: map | nil,
+          sent: map | nil,
+          retry_at: Clock.monotonic() | nil,
+          logged: boolean
+        }
+  @enforce_keys [:pool, :worker, :wanted]
+  defstruct @enforce_keys ++
+              [next: :first_join, shown: nil, sent: nil, retry_at: nil, logged: false]
 
   @retry 1_000
 
   @doc "Joins as `starting`. The caller gets the message `:joined` after the first success."
   def start_link(pool) do
-    # `next`: `:first_join`, `:rejoin` or `:compare`. `sent`: the metadata of the last attempt.
-    state = %{
-      pool: pool,
-      worker: self(),
-      next: :first_join,
-      wanted: Plan.meta(pool.count, :starting),
-      shown: nil,
-      sent: nil,
-      retry_at: nil,
-      logged: false
-    }
-
+    state = %__MODULE__{pool: pool, worker: self(), wanted: Plan.meta(pool.count, :starting)}
     spawn_link(fn -> loop(state) end)
   end
 
@@ -42,7 +54,7 @@ defmodule Quorate.Shards.Member do
     receive do: ({:DOWN, ^monitor, _, _, _} -> :ok)
   end
 
-  defp loop(state) do
+  defp loop(%__MODULE__{} = state) do
     receive do
       {:compare, wanted, shown} ->
         loop(%{state | wanted: wanted, shown: shown})
@@ -57,14 +69,14 @@ defmodule Quorate.Shards.Member do
     after
       time_to_write(state) ->
         state = write(state)
-        loop(%{state | sent: state.wanted, retry_at: now() + @retry})
+        loop(%{state | sent: state.wanted, retry_at: Clock.monotonic() + @retry})
     end
   end
 
   defp time_to_write(state) do
     cond do
       state.next == :compare and state.shown in [nil, state.wanted] -> :infinity
-      state.wanted == state.sent -> max(state.retry_at - now(), 0)
+      state.wanted == state.sent -> Clock.time_left(state.retry_at)
       true -> 0
     end
   end
@@ -79,6 +91,4 @@ defmodule Quorate.Shards.Member do
       unless state.logged, do: Pool.warn(pool, "cannot #{action} yet: #{why}")
       %{state | logged: true}
   end
-
-  defp now, do: System.monotonic_time(:millisecond)
 end

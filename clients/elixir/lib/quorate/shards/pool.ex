@@ -4,7 +4,21 @@ defmodule Quorate.Shards.Pool do
 
   alias Quorate.{Child, Log}
 
-  defstruct [:client, :name, :ttl, :count, :child, :member, :ready_after]
+  @typedoc """
+  The options that `Quorate.Shards` documents, the client with its `ttl` in ms, and the worker's
+  `member` id. That id has a random part, so a restarted worker is a new member.
+  """
+  @type t :: %__MODULE__{
+          client: module,
+          name: String.t(),
+          ttl: pos_integer,
+          count: pos_integer,
+          child: term,
+          member: String.t(),
+          ready_after: non_neg_integer
+        }
+  @enforce_keys [:client, :name, :ttl, :count, :child, :member, :ready_after]
+  defstruct @enforce_keys
 
   @doc "Parses the options of `Quorate.Shards.start_link/1`, or raises."
   def new!(options) do
@@ -23,6 +37,11 @@ defmodule Quorate.Shards.Pool do
       ready_after: options[:ready_after]
     }
 
+    check!(pool, mode)
+    pool
+  end
+
+  defp check!(%{name: name, count: count} = pool, mode) do
     unless mode == :cp and is_integer(count) and count >= 1 and valid_name?(pool) do
       raise ArgumentError,
             "Quorate: shards need a client with mode: :cp, a valid string as their name and a " <>
@@ -36,9 +55,9 @@ defmodule Quorate.Shards.Pool do
 
     # An invalid child fails here, instead of once a second for each shard.
     unless is_function(pool.child, 2), do: Child.spec!(pool.child, shard: 0, token: 1)
-    pool
   end
 
+  # Clients in other languages must find the same keys, so not even the longest may need encoding.
   defp valid_name?(pool) do
     is_binary(pool.name) and
       Enum.all?([{pool.client, pool.name}, key(pool, pool.count - 1)], fn key ->

@@ -1,29 +1,48 @@
 defmodule Quorate.Shards.Worker do
   @moduledoc false
-  # Starts and stops the holders of one worker, according to the plan of the newest view.
+  # Starts and stops the holders of one worker, according to the plan of the newest view. A
+  # *holder* owns one shard's name, and runs the shard's *handler*: the application's child.
   #
-  # - It sends no requests itself, so it can always stop a handler immediately.
+  # - The worker sends no requests itself, so it can always stop a handler immediately.
   # - Events only update the state. `rebalance/1` acts on many of them at a time, because it looks
   #   at every shard, and each shard that moves causes several events.
 
   use GenServer
-  alias Quorate.Log
-  alias Quorate.Shards.{Failures, Holder, Member, Plan, Pool}
+  alias Quorate.{Clock, Log}
+  alias Quorate.Shards.{Claims, Failures, Holder, Member, Plan, Pool}
 
-  @retry 1_000
+  @typedoc """
+  - `watch`, `member`: the linked watch of the pool, and the `Quorate.Shards.Member`.
+  - `plan`: the plan of the newest view.
+  - `share`, `standby`: the last values that a plan has decided, which outlast a missing membership.
+  - `claims`: the shards that have a holder.
+  - `failures`: the recent failures of handlers.
+  - `warmed_up`: true once `:ready_after` has passed since the first join.
+  - `timer`: the timer of the next rebalance. There is at most one.
+  - `logged`: the last reason to wait that was logged, with the other count.
+  """
+  @type t :: %__MODULE__{
+          pool: Pool.t(),
+          watch: pid,
+          member: pid,
+          plan: Plan.t(),
+          share: non_neg_integer,
+          standby: boolean,
+          claims: Claims.t(),
+          failures: Failures.t(),
+          warmed_up: boolean,
+          timer: reference | nil,
+          logged: {String.t(), term} | nil
+        }
+  @enforce_keys [:pool, :watch, :member]
+  defstruct @enforce_keys ++
+              [plan: %Plan{}, share: 0, standby: false, claims: %Claims{}, failures: %Failures{}] ++
+              [warmed_up: false, timer: nil, logged: nil]
+
+  @pause_check_interval 1_000
   @rebalance_delay 25
-  # More claims would only wait in the client's queue, while other workers take their shards.
-  @claims_in_flight_max 64
 
-  # - `holders`: for each pid, the `:index`, the fencing `:token` once the shard is claimed, the
-  #   time at which the handler has `:started`, and whether the shard is still `:wanted`.
-  # - `paused`: the indexes whose holder has ended within the last second.
-  # - `share`, `standby`: the last known values, which outlast a missing membership.
-  # - `warmed_up`: true once `:ready_after` has passed.
-  # - `logged`: the last reason to wait that was logged.
-  defstruct [:pool, :watch, :member, :timer, :logged] ++
-              [plan: %Plan{}, failures: %Failures{}, holders: %{}, paused: MapSet.new()] ++
-              [share: 0, standby: false, warmed_up: false]
+  defguardp is_holder(state, pid) when is_map_key(state.claims.by_holder, pid)
 
   @impl true
   def init(pool) do
@@ -36,43 +55,51 @@ defmodule Quorate.Shards.Worker do
 
   @impl true
   def handle_info(:rebalance, state), do: {:noreply, rebalance(%{state | timer: nil})}
-  def handle_info({:quorate, :entries, _, entries}, state), do: changed(see(state, entries))
+
+  def handle_info({:quorate, :entries, _, entries}, state),
+    do: schedule_rebalance(update_plan(state, entries))
 
   def handle_info(:joined, state) do
     Process.send_after(self(), :warmed_up, state.pool.ready_after)
     {:noreply, state}
   end
 
-  def handle_info(:warmed_up, state), do: changed(%{state | warmed_up: true})
+  def handle_info(:warmed_up, state), do: schedule_rebalance(%{state | warmed_up: true})
 
   def handle_info(:check_pause, state) do
     state = recover(state)
 
-    if Failures.failing?(state.failures, now()),
-      do: Process.send_after(self(), :check_pause, @retry)
+    if Failures.failing?(state.failures, Clock.monotonic()),
+      do: Process.send_after(self(), :check_pause, @pause_check_interval)
 
-    changed(state)
+    schedule_rebalance(state)
   end
 
   def handle_info({:resume, index}, state),
-    do: changed(%{state | paused: MapSet.delete(state.paused, index)})
+    do: schedule_rebalance(%{state | claims: Claims.resume(state.claims, index)})
 
-  def handle_info({:claimed, pid, token}, state) when is_map_key(state.holders, pid),
-    do: changed(put_in(state.holders[pid].token, token))
+  def handle_info({:claimed, pid, token}, state) when is_holder(state, pid),
+    do: schedule_rebalance(%{state | claims: Claims.registered(state.claims, pid, token)})
 
-  def handle_info({:lost, pid}, state) when is_map_key(state.holders, pid),
-    do: changed(put_in(state.holders[pid].wanted, false))
+  def handle_info({:lost, pid}, state) when is_holder(state, pid),
+    do: schedule_rebalance(%{state | claims: Claims.give_up(state.claims, pid)})
 
-  def handle_info({:EXIT, pid, reason}, state) when is_map_key(state.holders, pid) do
-    {holder, state} = pop_in(state.holders[pid])
-    state = %{state | paused: MapSet.put(state.paused, holder.index)}
-    Process.send_after(self(), {:resume, holder.index}, @retry)
+  def handle_info({:EXIT, pid, reason}, state) when is_holder(state, pid) do
+    {claim, claims} = Claims.pop(state.claims, pid)
+    state = %{state | claims: claims}
 
     case reason do
-      {:quorate, :refused, _} -> {:stop, reason, state}
-      _ when reason == :normal or not holder.wanted -> changed(state)
-      {:failed, why} -> state |> log_retry(holder, why) |> record_failure(holder) |> changed()
-      _ -> state |> log_retry(holder, reason) |> changed()
+      {:quorate, :refused, _why} ->
+        {:stop, reason, state}
+
+      _ when reason == :normal or not claim.wanted ->
+        schedule_rebalance(state)
+
+      {:failed, why} ->
+        state |> log_retry(claim, why) |> record_failure(claim) |> schedule_rebalance()
+
+      _ ->
+        state |> log_retry(claim, reason) |> schedule_rebalance()
     end
   end
 
@@ -88,7 +115,7 @@ defmodule Quorate.Shards.Worker do
 
   @impl true
   def terminate(_reason, state) do
-    pids = Map.keys(state.holders)
+    pids = Claims.holders(state.claims)
     Enum.each(pids, &Holder.stop/1)
     if pids != [], do: announce_stopping(state)
     await_holders(state, Map.new(pids, &{Process.monitor(&1), &1}))
@@ -109,7 +136,7 @@ defmodule Quorate.Shards.Worker do
         await_holders(state, Map.delete(monitors, monitor))
 
       {:quorate, :entries, _, entries} ->
-        announce_stopping(see(state, entries))
+        announce_stopping(update_plan(state, entries))
         await_holders(state, monitors)
 
       _other ->
@@ -117,96 +144,58 @@ defmodule Quorate.Shards.Worker do
     end
   end
 
-  defp see(%{pool: pool} = state, entries) do
+  ## Following the plan
+
+  defp update_plan(%{pool: pool} = state, entries) do
     plan = Plan.new(entries, pool.member, pool.count)
     share = if plan.share == :keep, do: state.share, else: plan.share
     standby = if plan.shown, do: plan.standby != nil, else: state.standby
     %{state | plan: plan, share: share, standby: standby}
   end
 
-  defp changed(state) do
+  defp schedule_rebalance(state) do
     timer = state.timer || Process.send_after(self(), :rebalance, @rebalance_delay)
     {:noreply, %{state | timer: timer}}
   end
 
-  defp rebalance(state) do
+  defp rebalance(%{pool: pool, plan: plan} = state) do
     Quorate.watch_next(state.watch)
-    Member.compare(state.member, wanted_meta(state), state.plan.shown)
-    state = state |> stop_surplus() |> log_wait()
-    if state.plan.conflict, do: state, else: state |> run_claimed() |> claim_free()
+    Member.compare(state.member, wanted_meta(state), plan.shown)
+    state = log_wait(%{state | claims: Claims.stop_surplus(state.claims, plan)})
+
+    # The shards of another count overlap with these, so no handler starts while one is claimed.
+    if plan.conflict do
+      state
+    else
+      claims = state.claims |> Claims.run_confirmed(pool, plan) |> Claims.claim_free(pool, plan)
+      %{state | claims: claims}
+    end
   end
 
   defp wanted_meta(%{pool: %{count: count}} = state) do
     cond do
-      Failures.failing?(state.failures, now()) -> Plan.meta(count, :failing)
+      Failures.failing?(state.failures, Clock.monotonic()) -> Plan.meta(count, :failing)
       not state.warmed_up -> Plan.meta(count, :starting)
       state.standby -> Plan.meta(count, :standby)
       true -> Plan.meta(count, :ready)
     end
   end
 
-  defp wanted_holders(state), do: Enum.filter(state.holders, fn {_, holder} -> holder.wanted end)
+  ## Failing handlers
 
-  defp stop_surplus(%{plan: %{share: :keep}} = state), do: state
-
-  # The oldest handlers stay. Claims without a handler go first, because nil sorts after numbers.
-  defp stop_surplus(state) do
-    by_age = Enum.sort_by(wanted_holders(state), fn {_, holder} -> holder.started end)
-
-    for {pid, _} <- Enum.drop(by_age, state.plan.share), reduce: state do
-      state ->
-        Holder.stop(pid)
-        put_in(state.holders[pid].wanted, false)
-    end
-  end
-
-  # Only a view that contains a claim is certain to contain all earlier claims (protocol H6).
-  defp run_claimed(state) do
-    for {pid, %{started: nil, token: token} = holder} when token != nil <- wanted_holders(state),
-        state.plan.claims[Pool.shard_name(state.pool, holder.index)] == token,
-        reduce: state do
-      state ->
-        Holder.run(pid)
-        put_in(state.holders[pid].started, now())
-    end
-  end
-
-  defp claim_free(%{plan: %{share: :keep}} = state), do: state
-
-  defp claim_free(state) do
-    missing = state.plan.share - length(wanted_holders(state))
-    in_flight = Enum.count(state.holders, fn {_, holder} -> holder.token == nil end)
-    amount = min(missing, @claims_in_flight_max - in_flight)
-
-    for index <- choose_free(state, amount), reduce: state do
-      state ->
-        pid = Holder.start_link(state.pool, index)
-        put_in(state.holders[pid], %{index: index, token: nil, started: nil, wanted: true})
-    end
-  end
-
-  defp choose_free(_state, 0), do: []
-
-  defp choose_free(%{pool: pool} = state, amount) do
-    busy = Enum.into(state.holders, state.paused, fn {_, holder} -> holder.index end)
-
-    0..(pool.count - 1)
-    |> Enum.reject(&(&1 in busy or is_map_key(state.plan.claims, Pool.shard_name(pool, &1))))
-    |> Enum.take_random(amount)
-  end
-
-  defp starts(state), do: for({_, holder} <- state.holders, holder.started, do: holder.started)
-
+  # A failing worker has a share only if no worker is ready.
   defp recover(%{plan: %{shown: %{"state" => "failing"}, share: share}} = state)
-       when share not in [:keep, 0],
-       do: %{state | failures: Failures.recover(state.failures, starts(state), now())}
+       when share not in [:keep, 0] do
+    starts = Claims.starts(state.claims)
+    %{state | failures: Failures.recover(state.failures, starts, Clock.monotonic())}
+  end
 
   defp recover(state), do: state
 
   defp record_failure(state, %{index: index}) do
-    {verdict, failures} =
-      Failures.record(state.failures, index, state.share, starts(state), now())
-
+    starts = Claims.starts(state.claims)
+    now = Clock.monotonic()
+    {verdict, failures} = Failures.record(state.failures, index, state.share, starts, now)
     state = %{state | failures: failures}
 
     if verdict == :failing do
@@ -223,9 +212,11 @@ defmodule Quorate.Shards.Worker do
     state
   end
 
-  defp log_retry(state, holder, reason) do
+  ## Logging
+
+  defp log_retry(state, claim, reason) do
     why = Exception.format_exit(reason)
-    Pool.warn(state.pool, "will retry shard #{holder.index} after #{why}")
+    Pool.warn(state.pool, "will retry shard #{claim.index} after #{why}")
     state
   end
 
@@ -252,6 +243,4 @@ defmodule Quorate.Shards.Worker do
 
     %{state | logged: {action, count}}
   end
-
-  defp now, do: System.monotonic_time(:millisecond)
 end

@@ -1,0 +1,191 @@
+defmodule Quorate.ClientConfig do
+  @moduledoc false
+  # The validated options of one client, which the other modules call `config`. It is stored in a
+  # persistent term, so that any process can send requests without asking the client's process.
+  #
+  # - A published config never changes. Whatever requests learn is in the atomics of `servers`.
+  # - Secrets are always wrapped in functions. Many processes keep the config in their state, and
+  #   `inspect/1` and crash reports print states, but not what a function has captured.
+
+  alias Quorate.{Reload, Servers}
+
+  @typedoc """
+  The options that `Quorate` documents, with times in ms, and:
+
+  - `credential`, `ssl`: functions that return the current access token and TLS options.
+  - `servers`: the endpoints, and what the client has learned about them.
+  - `limiter`, `feeds`: the client's `Quorate.Limiter` and `Quorate.Feeds`.
+  """
+  @type t :: %__MODULE__{
+          name: module,
+          mode: :ap | :cp,
+          ttl: pos_integer,
+          timeout: pos_integer,
+          queue_timeout: pos_integer,
+          cluster_id: String.t() | nil,
+          credential: (() -> String.t()) | nil,
+          ssl: (() -> keyword),
+          servers: Servers.t(),
+          limiter: pid,
+          feeds: pid
+        }
+  @enforce_keys ~w(name mode ttl timeout queue_timeout cluster_id credential ssl)a ++
+                  ~w(servers limiter feeds)a
+  defstruct @enforce_keys
+
+  @options [
+    :endpoints,
+    name: Quorate,
+    mode: :cp,
+    ttl: 10_000,
+    timeout: 2_000,
+    queue_timeout: 30_000,
+    cluster_id: nil,
+    credential: nil,
+    credential_file: nil,
+    ssl: []
+  ]
+  @secret_options [:credential, :ssl]
+  @one_day 86_400_000
+
+  @doc "Validates a client's options, and publishes the resulting config. Raises if they are wrong."
+  @spec publish(keyword, limiter: pid, feeds: pid) :: t
+  def publish(options, limiter: limiter, feeds: feeds) do
+    options = options |> validate!() |> hide_secrets() |> Map.new()
+    endpoints = endpoints!(options)
+    check_name!(options.name)
+    check_mode!(options.mode)
+    check_time!(options, :ttl, 1_000)
+    check_time!(options, :timeout, 1)
+    check_time!(options, :queue_timeout, 1)
+
+    ssl = if Enum.any?(endpoints, & &1.tls), do: with_ssl_defaults(options.ssl.()), else: []
+
+    config = %__MODULE__{
+      name: options.name,
+      mode: options.mode,
+      ttl: options.ttl,
+      timeout: options.timeout,
+      queue_timeout: options.queue_timeout,
+      ssl: Reload.ssl(options.name, ssl),
+      credential: credential!(options),
+      cluster_id: cluster_id!(options.cluster_id),
+      servers: Servers.new(endpoints),
+      limiter: limiter,
+      feeds: feeds
+    }
+
+    Servers.refresh(config, 0)
+    :persistent_term.put({Quorate, config.name}, config)
+
+    # Unlike the original, the persistent term is not copied into each process that gets it.
+    lookup(config.name)
+  end
+
+  @doc "Returns a client's config, `:reserved` after `reserve/1`, or `nil` for an unknown alias."
+  @spec lookup(module) :: t | :reserved | nil
+  def lookup(client), do: :persistent_term.get({Quorate, client}, nil)
+
+  @doc "Forbids starting a client with this alias, because `Quorate.Key` has used it in a name."
+  def reserve(client), do: :persistent_term.put({Quorate, client}, :reserved)
+
+  @doc "Returns whether a term is an alias such as `Discovery`, as the name of a client must be."
+  def alias?(term), do: is_atom(term) and match?("Elixir." <> _, Atom.to_string(term))
+
+  @doc "Raises for unknown options without printing values: a misspelled option may be a secret."
+  def validate!(options) do
+    case Keyword.validate(options, @options) do
+      {:ok, options} ->
+        options
+
+      {:error, keys} ->
+        raise ArgumentError, "Quorate: unknown options #{inspect(keys)}; see `h Quorate`"
+    end
+  end
+
+  @doc "Wraps the access token and the TLS options in functions. This is idempotent."
+  def hide_secrets(options) do
+    Enum.map(options, fn
+      {key, value} when key in @secret_options and value != nil and not is_function(value) ->
+        {key, fn -> value end}
+
+      option ->
+        option
+    end)
+  end
+
+  defp endpoints!(options) do
+    scheme = if options.ssl.() == [], do: "http", else: "https"
+    given = options[:endpoints]
+    endpoints = given |> List.wrap() |> Enum.flat_map(&parse_endpoints(&1, scheme))
+
+    if endpoints == [] or nil in endpoints,
+      do: invalid!("endpoints", ~s(a list such as ["http://10.0.0.1:7401"]), given)
+
+    endpoints
+  end
+
+  # One string may list several endpoints. An invalid endpoint becomes `nil`.
+  defp parse_endpoints(text, scheme) when is_binary(text),
+    do: text |> String.split([",", " "], trim: true) |> Enum.map(&Servers.endpoint(&1, scheme))
+
+  defp parse_endpoints(_other, _scheme), do: [nil]
+
+  defp check_name!(name) do
+    unless alias?(name), do: invalid!("name", "an alias such as Discovery", name)
+
+    if lookup(name) == :reserved do
+      raise ArgumentError,
+            "Quorate: {#{inspect(name)}, ...} was used before the client #{inspect(name)} was " <>
+              "started, and was treated as a name at the default client. " <>
+              "Start the client first, or give it another :name"
+    end
+  end
+
+  defp check_mode!(mode) when mode in [:ap, :cp], do: :ok
+  defp check_mode!(mode), do: invalid!("mode", ":ap or :cp", mode)
+
+  defp check_time!(options, key, minimum) do
+    time = options[key]
+    unless time in minimum..@one_day, do: invalid!(key, "#{minimum} to #{@one_day} ms", time)
+  end
+
+  defp with_ssl_defaults(options) do
+    match = :public_key.pkix_verify_hostname_match_fun(:https)
+    defaults = [verify: :verify_peer, customize_hostname_check: [match_fun: match]]
+    has_roots = options[:cacertfile] || options[:cacerts]
+    roots = if has_roots, do: [], else: [cacerts: :public_key.cacerts_get()]
+    Keyword.merge(defaults ++ roots, options)
+  end
+
+  defp credential!(%{credential_file: nil, credential: nil}), do: nil
+
+  defp credential!(%{credential_file: nil, credential: credential}) do
+    text = credential.()
+
+    unless is_binary(text) and text =~ ~r/\A[ -~]*\z/ do
+      raise ArgumentError,
+            "Quorate: credential has to be an access token, as a string without a line break"
+    end
+
+    credential
+  end
+
+  defp credential!(%{credential: nil} = options),
+    do: Reload.token(options.name, options.credential_file)
+
+  defp credential!(_both),
+    do: raise(ArgumentError, "Quorate: pass either credential or credential_file, not both")
+
+  defp cluster_id!(id) when id in [nil, ""], do: nil
+
+  defp cluster_id!(id) do
+    if is_binary(id) and id =~ ~r/\A[!-~]+\z/,
+      do: id,
+      else: invalid!("cluster_id", "the id that `quorate cluster` shows", id)
+  end
+
+  defp invalid!(option, wanted, given) do
+    raise ArgumentError, "Quorate: #{option} has to be #{wanted}, not #{inspect(given)}"
+  end
+end
