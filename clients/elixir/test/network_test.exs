@@ -53,17 +53,38 @@ defmodule NetworkTest do
 
   test "a host is resolved again, and a holder moves to its new address", %{name: name} do
     {port, old, new} = {Cluster.free_port(), {127, 0, 2, 1}, {127, 0, 2, 2}}
-    wire = Wire.start_link(Cluster.port(1), ip: old, port: port)
+    wire = Wire.start_link(Cluster.port(1), ip: old, port: port, report_to: self())
     Wire.start_link(Cluster.port(2), ip: new, port: port)
     host = host([old])
-    key = {client(:cp, endpoints: ["#{host}:#{port}"]), name}
+    client = client(:cp, endpoints: ["#{host}:#{port}"], ttl: 600_000, timeout: 30_000)
+    key = {client, name}
+    {config, _, _} = Quorate.split(key)
     {:ok, pid} = Holder.start(key)
-    monitor = Process.monitor(pid)
+
+    # One keep-alive hangs at the old address, and the suspended client starts no other.
+    Wire.cut(wire)
+    cut_at = Quorate.Clock.now()
+    send(client, :renew)
+    :sys.suspend(client)
+    assert_receive {:request, "POST /v1/cp/leases/keepalive" <> _}, 30_000
     :inet_db.add_host(new, [host])
     :inet_db.del_host(old)
-    Wire.cut(wire)
-    refute_receive {:DOWN, ^monitor, _, _, _}, 4_500
+
+    # That keep-alive has to find the new address. The last lookup stays a second old, so a client
+    # that waited longer between lookups, and would lose a short lease, does not find it.
+    until(fn ->
+      :atomics.put(config.servers.looked_up, 1, Quorate.Clock.monotonic() - 1_000)
+      {:messages, messages} = Process.info(Process.whereis(client), :messages)
+      {:renewal, :ok} in messages
+    end)
+
+    :sys.resume(client)
+    until(fn -> Quorate.Renewer.find(client, {:name, name}).renewed >= cut_at end)
+    assert Process.alive?(pid)
     assert Quorate.owner(key) == pid
+
+    # The wires end with the test, and the release would then be retried for the whole timeout.
+    stop_supervised!(client)
   end
 
   test "a host without an address is reported", %{name: name} do
