@@ -1,9 +1,20 @@
 //! Helpers that select and edit entries, for the mutation tests of guarantees about server state.
-//! Targets are selected from the operations and views alone, never with the analysis under test.
+//!
+//! A mutation selects a target in `real`, the timeline of a recorded run, and then changes the copy
+//! of the history in an [`Edit`]. Most targets are *grants*: one registration or membership, from
+//! its creation to its deletion. Most edits change *views*: the snapshots of one node's state that
+//! the referee takes throughout a run. For example, [`stays`] chooses a name that is never deleted,
+//! and [`hide_name`] then makes a node appear to have lost it.
+//!
+//! Targets are selected from the operations and views alone, never with the analysis under test,
+//! because a bug in that analysis could otherwise hide the targets that would expose it.
+//!
+//! The selectors come first, then the edits, and last the constructors of operations. An edit
+//! returns the affected key as an `Option`, so that a mutation can end with it.
 
 use quorate_api::NodeId;
 
-use super::mutations::{Edit, SECOND};
+use super::mutations::{ADDED_OP_NS, Edit, SECOND};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::{AckedGrant, GrantIndex};
 use crate::analysis::ops::ClientOp;
@@ -13,8 +24,10 @@ use crate::shared::history::{
     WhereisResult,
 };
 
+/// A span that covers every run.
 pub const ALWAYS: Span = Span { from: 0, to: u64::MAX };
 
+/// Returns the nodes that no fault ever killed or paused.
 pub fn never_killed<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = NodeId> + Clone {
     real.run.header.nodes.iter().copied().filter(|node| !real.faults.stopped_within(*node, ALWAYS))
 }
@@ -27,6 +40,7 @@ pub fn shows_member(view: &View, grant: &AckedGrant) -> bool {
     view.groups.get(grant.key).is_some_and(|members| members.contains(grant.owner))
 }
 
+/// Returns whether no other request, even one without a response, can have been granted the name.
 pub fn is_only_grant(real: &Timeline, grant: &AckedGrant) -> bool {
     real.names.of(grant.key).len() == 1 && real.names.indeterminate(grant.key).next().is_none()
 }
@@ -38,7 +52,8 @@ pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
         && grants.indeterminate(grant.key).all(|other| other.owner != grant.owner)
 }
 
-/// Returns the grants of names that were never deleted, and that the last view shows.
+/// Returns the grants of names that have no reason to disappear: they have no lease, no request can
+/// have deleted them, their node was never killed, and the last view shows them.
 pub fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
     real.names.all().filter(|grant| {
         grant.fresh
@@ -49,6 +64,7 @@ pub fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGran
     })
 }
 
+/// Chooses one of the [`staying`] grants.
 pub fn stays<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
     edit.pick(staying(real))
 }
@@ -59,17 +75,19 @@ pub fn kept_in_partition<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
 ) -> Option<(&'t AckedGrant<'t>, Span, (NodeId, NodeId))> {
-    let partitions = real
-        .faults
-        .all
-        .iter()
-        .filter_map(|fault| Some((fault.in_force(real.run_end())?, &fault.partition)));
-    let links = partitions.flat_map(|(span, links)| links.iter().map(move |link| (span, *link)));
-    edit.pick(links.flat_map(|(partition, link)| {
-        let before = staying(real)
-            .filter(move |grant| grant.acked < partition.from && grant.node == Some(link.0));
-        before.filter(|grant| is_only_grant(real, grant)).map(move |grant| (grant, partition, link))
-    }))
+    let blocked_links = real.faults.all.iter().filter_map(|fault| {
+        let partition = fault.in_force(real.run_end())?;
+        Some(fault.partition.iter().map(move |link| (partition, *link)))
+    });
+
+    let candidates = blocked_links.flatten().flat_map(|(partition, link)| {
+        let (home, _) = link;
+        let granted_before = staying(real).filter(move |grant| {
+            grant.acked < partition.from && grant.node == Some(home) && is_only_grant(real, grant)
+        });
+        granted_before.map(move |grant| (grant, partition, link))
+    });
+    edit.pick(candidates)
 }
 
 /// Returns the grants that were deleted by fencing token at a node that is never killed, each with
@@ -77,12 +95,18 @@ pub fn kept_in_partition<'t>(
 pub fn endings<'t>(
     real: &'t Timeline<'t>,
 ) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
-    real.names.all().filter(|grant| grant.fresh && grant.lease.is_none()).filter_map(move |grant| {
-        let end = real.names.ended_by(grant).next().filter(|end| !end.came_late)?;
-        Some((grant, never_killed(real).find(|node| end.node == *node)?, end.acked?))
+    let unleased = real.names.all().filter(|grant| grant.fresh && grant.lease.is_none());
+    unleased.filter_map(move |grant| {
+        // A request that came late found the grant already deleted.
+        let end = real.names.ended_by(grant).next()?;
+        if end.came_late || !never_killed(real).any(|node| node == end.node) {
+            return None;
+        }
+        Some((grant, end.node, end.acked?))
     })
 }
 
+/// Chooses one of the [`endings`].
 pub fn ended<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
@@ -96,11 +120,12 @@ pub fn ended_after_it_was_shown<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
 ) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
-    let last = real.views.last()?.from;
-    edit.pick(endings(real).filter(|(grant, node, at)| {
-        let mut before =
-            real.views_from(grant.acked).filter(|seen| seen.node == *node && seen.at < *at);
-        at + 3 * SECOND < last && before.any(|seen| shows_name(seen.view, grant))
+    let last_view_at = real.views.last()?.from;
+    edit.pick(endings(real).filter(|(grant, node, deleted_at)| {
+        let was_shown = real.views_from(grant.acked).any(|seen| {
+            seen.node == *node && seen.at < *deleted_at && shows_name(seen.view, grant)
+        });
+        was_shown && deleted_at + 3 * SECOND < last_view_at
     }))
 }
 
@@ -110,12 +135,14 @@ pub fn around_restart<'t>(
 ) -> Option<(&'t ObservedView<'t>, &'t ObservedView<'t>)> {
     let kill = real.faults.felt().find(|fault| fault.kills())?;
     let node = *kill.nodes.first()?;
-    let felt = kill.felt(real.run_end());
-    let last = real.views.iter().rfind(|seen| seen.node == node && seen.at < felt.from)?;
-    Some((last, real.views_from(felt.to).find(|seen| seen.node == node)?))
+    let down = kill.felt(real.run_end());
+
+    let before = real.views.iter().rfind(|seen| seen.node == node && seen.at < down.from)?;
+    let after = real.views_from(down.to).find(|seen| seen.node == node)?;
+    Some((before, after))
 }
 
-/// Returns the keep-alives that report a loss, with its record.
+/// Returns the keep-alives that report a lost conflict, each with the first such record.
 pub fn notices<'t>(
     real: &'t Timeline<'t>,
 ) -> impl Iterator<Item = (&'t ClientOp<'t>, &'t Conflict)> {
@@ -130,19 +157,22 @@ pub fn notices<'t>(
 /// Adds a view that takes a microsecond.
 pub fn observe(edit: &mut Edit, at: u64, view: View) {
     let node = Some(view.node);
-    let asked = edit.add(at, Process::Observer, node, Operation::View(view.clone()));
-    asked.kind = EventKind::Invoke;
-    let asked = asked.index;
-    edit.add(at + 1_000, Process::Observer, node, Operation::View(view)).end_of = Some(asked);
+
+    let invocation = edit.add(at, Process::Observer, node, Operation::View(view.clone()));
+    invocation.kind = EventKind::Invoke;
+    let invocation_index = invocation.index;
+
+    let response = edit.add(at + ADDED_OP_NS, Process::Observer, node, Operation::View(view));
+    response.end_of = Some(invocation_index);
 }
 
-/// Repeats each node's last view for twelve seconds, as if the referee were waiting for the nodes
-/// to converge.
+/// Repeats each node's last view twice a second for twelve seconds, as if the referee were waiting
+/// for the nodes to converge.
 pub fn watch_longer(real: &Timeline, edit: &mut Edit) {
     for node in &real.run.header.nodes {
         let Some(last) = real.views.iter().rfind(|seen| seen.node == *node) else { continue };
-        for at in (1..=24).map(|nth| real.run_end() + nth * SECOND / 2) {
-            observe(edit, at, last.view.clone());
+        for half_seconds in 1..=24 {
+            observe(edit, real.run_end() + half_seconds * SECOND / 2, last.view.clone());
         }
     }
 }
@@ -179,11 +209,14 @@ pub fn set_member(
     for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
         let members = view.groups.entry(grant.key.into()).or_default();
         members.retain(|member| member != grant.owner);
-        members.extend(is_there.then(|| grant.owner.to_owned()));
+        if is_there {
+            members.insert(grant.owner.to_owned());
+        }
     }
     Some(grant.key.into())
 }
 
+/// Returns a registration without a lease, with its result.
 pub fn register(name: &str, owner: &str, result: RegisterResult) -> Operation {
     Operation::Register {
         name: name.into(),
@@ -201,8 +234,9 @@ pub fn unregister(name: &str, token: Option<&str>, result: EndResult) -> Operati
     }
 }
 
+/// Returns a lookup that finds this grant, or no owner.
 pub fn whereis(name: &str, found: Option<&AckedGrant>) -> Operation {
-    let (owner, token) =
-        found.map(|grant| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
+    let owner = found.map(|grant| grant.owner.to_owned());
+    let token = found.map(|grant| grant.token.to_owned());
     Operation::Whereis { name: name.into(), result: Some(WhereisResult { owner, token }) }
 }

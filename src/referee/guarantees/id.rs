@@ -54,6 +54,7 @@ impl GuaranteeId {
 
 impl fmt::Display for GuaranteeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A formatter is a serde serializer, so the text is always the same as in JSON.
         self.serialize(f)
     }
 }

@@ -1,9 +1,15 @@
-//! The guarantees, one per file. Each guarantee is checked on every system that has the relevant
-//! feature, but affects the verdict only of systems that claim it.
+//! The guarantees that the referee checks in the history of a run, one per file. Each guarantee is
+//! checked on every system that has the relevant feature, but affects the verdict only of systems
+//! that claim it.
 //!
+//! - `id`: the stable identifier of each guarantee
 //! - `verdict`: what a guarantee finds in a run, and how that becomes a verdict
+//! - the guarantees, in any order: `durable` is a short one to begin with
 //! - `mutations`: tests each guarantee by mutating the real histories in `tests/data/runs`
 //! - `entry_edits`: helpers that several of these tests share
+//!
+//! The header of a guarantee says what it demands, shows a history that violates it, and explains
+//! why the check cannot accuse a correct system. All times are nanoseconds since the run began.
 //!
 //! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Give it an
 //! `id`, and register it below. Then say in `report/diagnosis.rs` what a violation means.
@@ -53,8 +59,17 @@ pub use self::verdict::{CheckedGuarantee, Verdict, Violation};
 use self::verdict::{Guarantee, GuaranteeResult};
 use crate::analysis::timeline::Timeline;
 
-/// Registers each guarantee and generates its mutation test, so that no guarantee is untested. The
-/// compiler reports an unregistered guarantee as dead code.
+/// Checks all guarantees that apply to the run's system, in parallel. The results are in the order
+/// of the report.
+pub fn check_all(timeline: &Timeline) -> Vec<CheckedGuarantee> {
+    ALL.par_iter()
+        .filter(|guarantee| (guarantee.applies)(timeline.run))
+        .map(|guarantee| guarantee.judge(timeline))
+        .collect()
+}
+
+/// Lists each guarantee in `ALL` and generates its mutation test, so that no guarantee is untested.
+/// The compiler reports an unregistered guarantee as dead code.
 macro_rules! guarantees {
     ($($file:ident,)*) => {
         const ALL: &[&Guarantee] = &[$(&$file::GUARANTEE),*];
@@ -106,12 +121,4 @@ guarantees! {
 #[cfg(test)]
 pub fn ids() -> impl Iterator<Item = GuaranteeId> {
     ALL.iter().map(|guarantee| guarantee.id)
-}
-
-/// Checks all guarantees that apply to the run's system.
-pub fn check_all(timeline: &Timeline) -> Vec<CheckedGuarantee> {
-    ALL.par_iter()
-        .filter(|guarantee| (guarantee.applies)(timeline.run))
-        .map(|guarantee| guarantee.on(timeline))
-        .collect()
 }

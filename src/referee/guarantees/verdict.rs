@@ -1,7 +1,18 @@
 //! The definition of a guarantee, its findings in a run, and the resulting verdict.
 //!
-//! Invariants: a guarantee never holds unless at least one case was checked, and each violation is
-//! described only by the check that finds it.
+//! The check of a [`Guarantee`] reads a history and returns a [`GuaranteeResult`]: the violations
+//! that it found, and the number of cases. A *case* is a situation that could have violated the
+//! guarantee, such as one write that was sent to a minority. [`Guarantee::judge`] turns these
+//! findings into a [`CheckedGuarantee`] for the report:
+//!
+//! | findings                              | verdict  |
+//! |---------------------------------------|----------|
+//! | at least one violation                | violated |
+//! | no violation, but no case, or a doubt | unknown  |
+//! | no violation in at least one case     | holds    |
+//!
+//! A run that checked nothing therefore never passes. Each violation is described by the check that
+//! finds it, so nothing in this file depends on a particular guarantee.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,28 +32,8 @@ use crate::shared::system::Guarantees;
 /// Maximum number of violations per guarantee that `report.json` describes.
 const EVIDENCE_MAX: usize = 20;
 
-/// A check that covered a smaller percentage of the run has to say so.
-const MOST_PERCENT: u64 = 50;
-
-/// Verdicts from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    Holds,
-    /// There is too little evidence to decide. This is never a pass.
-    Unknown,
-    Violated,
-}
-
-impl Verdict {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Verdict::Holds => "holds",
-            Verdict::Unknown => "unknown",
-            Verdict::Violated => "violated",
-        }
-    }
-}
+/// Minimum percentage of the run that a check must cover, or else its result is marked as partial.
+const COVERED_PERCENT_MIN: u64 = 50;
 
 /// A property that a history can contradict.
 #[derive(Clone, Copy)]
@@ -50,70 +41,78 @@ pub(super) struct Guarantee {
     pub id: GuaranteeId,
     /// Sentence of at most 40 characters, without a full stop.
     pub title: &'static str,
-    /// Exactly what is checked, in a sentence or two.
+    /// The exact rule that is checked, in a sentence or two.
     pub rule: &'static str,
-    /// Singular and plural noun for a case: something that could have violated the guarantee.
+    /// The singular and the plural noun for a case, such as `("entry", "entries")`.
     pub case: (&'static str, &'static str),
     /// Returns whether the system has the feature that the guarantee covers.
     pub applies: fn(&FinishedRun) -> bool,
     /// Returns whether the system claims the guarantee. If not, the result is only informational.
     pub guaranteed: fn(Guarantees) -> bool,
+    /// Searches the history for cases and violations.
     pub check: fn(&Timeline) -> GuaranteeResult,
 }
 
-/// Something in a history that a guarantee rules out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    /// The affected name, group or lease, or an empty string if there is none.
-    pub key: String,
-    pub span: Span,
-    /// Indexes of the client operations that prove the violation.
-    pub calls: Vec<OpIndex>,
-    /// The operation whose response cannot be right, if there is one.
-    pub culprit: Option<OpIndex>,
-    /// A complete description, without a leading key or a final full stop.
-    pub text: String,
-}
+impl Guarantee {
+    /// Runs the check on a timeline, and derives the verdict from its findings.
+    pub fn judge(&self, timeline: &Timeline) -> CheckedGuarantee {
+        let mut result = (self.check)(timeline);
 
-impl Violation {
-    pub(super) fn new(
-        key: &str,
-        text: impl Into<String>,
-        span: Span,
-        calls: impl IntoIterator<Item = OpIndex>,
-    ) -> Self {
-        Self {
-            key: key.to_owned(),
-            span,
-            calls: calls.into_iter().collect(),
-            culprit: None,
-            text: text.into(),
+        // The order must not depend on how a check happens to traverse the history.
+        result.violations.sort_by(|one, other| one.sort_key().cmp(&other.sort_key()));
+        result.violations.dedup();
+
+        let mut checked = CheckedGuarantee {
+            id: self.id,
+            title: self.title,
+            rule: self.rule,
+            guaranteed: (self.guaranteed)(timeline.run.guarantees),
+            tested: result.is_tested(),
+            verdict: result.verdict(),
+            cases: result.cases,
+            covered_percent: covered_percent(timeline, &result.skipped),
+            detail: self.summarize(&result),
+            violations: result.violations,
+        };
+
+        if let Some(note) = result.note {
+            checked.detail += &format!("; {note}");
+        }
+        if checked.is_partial() {
+            let percent = checked.covered_percent;
+            checked.detail += &format!("; the check covered {percent} % of the run");
+        }
+        checked
+    }
+
+    /// Describes the findings in a phrase, such as "no violation in 12 reads".
+    fn summarize(&self, result: &GuaranteeResult) -> String {
+        let (one_case, many_cases) = self.case;
+        let noun = if result.cases == 1 { one_case } else { many_cases };
+        let cases = format!("{} {noun}", result.cases);
+
+        if !result.violations.is_empty() {
+            return format!("{} in {cases}", plural(result.violations.len(), "violation"));
+        }
+        if result.cases == 0 {
+            return match result.untested_reason.as_ref().or(result.doubt.as_ref()) {
+                Some(reason) => format!("no {one_case} could be checked: {reason}"),
+                None => format!("no {one_case} could be checked"),
+            };
+        }
+        match &result.doubt {
+            Some(doubt) => format!("no violation in {cases}, but {doubt}"),
+            None => format!("no violation in {cases}"),
         }
     }
-
-    /// Creates a violation for an operation whose response cannot be correct. `others` are the
-    /// operations that contradict it.
-    pub(crate) fn of_call(
-        timeline: &Timeline,
-        call: OpIndex,
-        text: impl Into<String>,
-        others: impl IntoIterator<Item = OpIndex>,
-    ) -> Self {
-        let op = &timeline.ops[call];
-        let calls: Vec<OpIndex> = others.into_iter().chain([call]).collect();
-        let from = calls.iter().map(|call| timeline.ops[*call].invoked).fold(op.invoked, u64::min);
-        let span = Span { from, to: op.ended.unwrap_or(op.invoked) };
-        Self { culprit: Some(call), ..Self::new(op.key().as_str(), text, span, calls) }
-    }
 }
 
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.key.as_str() {
-            "" => f.write_str(&self.text),
-            key => write!(f, "{key}: {}", self.text),
-        }
-    }
+/// Returns the percentage of the run's time that lies outside the skipped periods, rounded down.
+fn covered_percent(timeline: &Timeline, skipped: &[Span]) -> u64 {
+    // An empty history must not cause a division by zero.
+    let run = Span { from: 0, to: timeline.run_end().max(1) };
+    let covered = spans::total(&spans::difference(&[run], skipped));
+    (covered as f64 / run.len() as f64 * 100.0) as u64
 }
 
 /// Findings of one guarantee in one run.
@@ -145,6 +144,107 @@ impl GuaranteeResult {
         self.cases += 1;
         self.violations.extend(violation);
     }
+
+    fn verdict(&self) -> Verdict {
+        if !self.violations.is_empty() {
+            Verdict::Violated
+        } else if self.cases == 0 || self.doubt.is_some() {
+            Verdict::Unknown
+        } else {
+            Verdict::Holds
+        }
+    }
+
+    /// Returns whether the run could have violated the guarantee. A run without any case is excused
+    /// only if the check has given a reason.
+    fn is_tested(&self) -> bool {
+        self.cases > 0 || !self.violations.is_empty() || self.untested_reason.is_none()
+    }
+}
+
+/// Something in a history that a guarantee rules out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// The affected name, group or lease, or an empty string if there is none.
+    pub key: String,
+    /// The period from the earliest evidence until the violation was certain.
+    pub span: Span,
+    /// Indexes of the client operations that prove the violation.
+    pub calls: Vec<OpIndex>,
+    /// The operation whose response cannot be right, if there is one.
+    pub culprit: Option<OpIndex>,
+    /// A complete description, without a leading key or a final full stop.
+    pub text: String,
+}
+
+impl Violation {
+    /// Creates a violation that no single response is to blame for.
+    pub(super) fn new(
+        key: &str,
+        text: impl Into<String>,
+        span: Span,
+        calls: impl IntoIterator<Item = OpIndex>,
+    ) -> Self {
+        Self {
+            key: key.to_owned(),
+            span,
+            calls: calls.into_iter().collect(),
+            culprit: None,
+            text: text.into(),
+        }
+    }
+
+    /// Creates a violation for an operation whose response cannot be correct. `others` are the
+    /// operations that contradict it.
+    pub(crate) fn of_call(
+        timeline: &Timeline,
+        call: OpIndex,
+        text: impl Into<String>,
+        others: impl IntoIterator<Item = OpIndex>,
+    ) -> Self {
+        let op = &timeline.ops[call];
+        let calls: Vec<OpIndex> = others.into_iter().chain([call]).collect();
+
+        // The span reaches from the earliest of these requests to the wrong response.
+        let invocations = calls.iter().map(|call| timeline.ops[*call].invoked);
+        let from = invocations.min().unwrap_or(op.invoked);
+        let span = Span { from, to: op.ended.unwrap_or(op.invoked) };
+        Self { culprit: Some(call), ..Self::new(op.key().as_str(), text, span, calls) }
+    }
+
+    /// Orders violations by their end, and breaks ties by key and text.
+    fn sort_key(&self) -> impl Ord {
+        (self.span.to, &self.key, &self.text)
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.key.as_str() {
+            "" => f.write_str(&self.text),
+            key => write!(f, "{key}: {}", self.text),
+        }
+    }
+}
+
+/// Verdicts from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    Holds,
+    /// There is too little evidence to decide. This is never a pass.
+    Unknown,
+    Violated,
+}
+
+impl Verdict {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Verdict::Holds => "holds",
+            Verdict::Unknown => "unknown",
+            Verdict::Violated => "violated",
+        }
+    }
 }
 
 /// A guarantee with its verdict in one run.
@@ -152,7 +252,7 @@ impl GuaranteeResult {
 pub struct CheckedGuarantee {
     pub id: GuaranteeId,
     pub title: &'static str,
-    /// Exactly what is checked.
+    /// The exact rule that is checked.
     pub rule: &'static str,
     /// True if the system claims this guarantee. If not, the result is shown but does not affect
     /// the run's verdict.
@@ -163,66 +263,12 @@ pub struct CheckedGuarantee {
     pub verdict: Verdict,
     /// Number of cases in which a violation would have been seen.
     pub cases: usize,
-    /// The part of the run's time that the check did not skip.
+    /// The percentage of the run's time that the check did not skip.
     pub covered_percent: u64,
     /// The counts, or the reason why the verdict is unknown, in one line.
     pub detail: String,
     /// All violations, sorted by end time.
     pub violations: Vec<Violation>,
-}
-
-impl Guarantee {
-    pub fn on(&self, timeline: &Timeline) -> CheckedGuarantee {
-        let GuaranteeResult { cases, mut violations, doubt, untested_reason, note, skipped } =
-            (self.check)(timeline);
-        violations.sort_by(|a, b| (a.span.to, &a.key, &a.text).cmp(&(b.span.to, &b.key, &b.text)));
-        violations.dedup();
-        let (one, many) = self.case;
-        let checked = format!("{cases} {}", if cases == 1 { one } else { many });
-        let tested = cases > 0 || untested_reason.is_none() || !violations.is_empty();
-        let (verdict, detail) = match (violations.len(), cases, doubt) {
-            (0, 0, doubt) => {
-                let reason = untested_reason
-                    .or(doubt)
-                    .map(|reason| format!(": {reason}"))
-                    .unwrap_or_default();
-                (Verdict::Unknown, format!("no {one} could be checked{reason}"))
-            }
-            (0, _, Some(doubt)) => {
-                (Verdict::Unknown, format!("no violation in {checked}, but {doubt}"))
-            }
-            (0, _, None) => (Verdict::Holds, format!("no violation in {checked}")),
-            (found, _, _) => {
-                (Verdict::Violated, format!("{} in {checked}", plural(found, "violation")))
-            }
-        };
-        let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
-        let Self { id, title, rule, .. } = *self;
-        let guaranteed = (self.guaranteed)(timeline.run.guarantees);
-        let covered_percent = covered_percent(timeline, &skipped);
-        let mut checked = CheckedGuarantee {
-            id,
-            title,
-            rule,
-            guaranteed,
-            tested,
-            verdict,
-            cases,
-            covered_percent,
-            detail,
-            violations,
-        };
-        if checked.is_partial() {
-            checked.detail += &format!("; the check covered {covered_percent} % of the run");
-        }
-        checked
-    }
-}
-
-fn covered_percent(timeline: &Timeline, skipped: &[Span]) -> u64 {
-    let run = Span { from: 0, to: timeline.run_end().max(1) };
-    let covered = spans::total(&spans::difference(&[run], skipped));
-    (covered as f64 / run.len() as f64 * 100.0) as u64
 }
 
 impl CheckedGuarantee {
@@ -233,7 +279,7 @@ impl CheckedGuarantee {
 
     /// Returns whether the guarantee held, but was not checked during most of the run.
     pub fn is_partial(&self) -> bool {
-        self.verdict == Verdict::Holds && self.covered_percent < MOST_PERCENT
+        self.verdict == Verdict::Holds && self.covered_percent < COVERED_PERCENT_MIN
     }
 
     /// Returns the names, groups and leases that violations are about.
@@ -251,6 +297,7 @@ impl CheckedGuarantee {
     }
 }
 
+/// The format in `report.json`, which counts the violations and describes only the first few.
 impl Serialize for CheckedGuarantee {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut json = serializer.serialize_struct("CheckedGuarantee", 12)?;
