@@ -1,8 +1,19 @@
-//! Every running node responds to every request, even during a partition.
+//! Every running server responds to every request, even during a partition.
+//!
+//! This is availability as the CAP theorem defines it. For example, this history is a violation:
+//!
+//! ```text
+//! 5.0 s   a partition separates server 3 from the other servers
+//! 6.0 s   a client asks server 3 to register job-1, and is rejected or times out
+//! ```
+//!
+//! A correct system is not accused, because the check leaves out every failure that the referee may
+//! have caused: it had killed or paused the server, it dropped the response, or the test machine
+//! *stalled* (froze) while the client waited.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::availability;
-use crate::analysis::ops::OpOutcome;
+use crate::analysis::ops::{OpIndex, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::shared::history::Side;
@@ -20,8 +31,13 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
-    let mut in_faults = 0;
-    for (call, op) in timeline.indexed_ops().filter(|(_, op)| availability::counts(timeline, op)) {
+    let mut has_request_in_fault = false;
+
+    for (call, op) in timeline.indexed_ops() {
+        // A stopped server and a dropped response are the referee's doing.
+        if !availability::counts(timeline, op) {
+            continue;
+        }
         // A request that is still pending when the history ends may not have reached its deadline.
         if op.ended.is_none() {
             continue;
@@ -30,27 +46,41 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             result.skipped.push(op.span());
             continue;
         }
-        in_faults += usize::from(op.side.is_some_and(|side| side != Side::Whole));
-        result.add((op.outcome != OpOutcome::Ok).then(|| {
-            let reason = op.error.map(|reason| format!(" ({reason})")).unwrap_or_default();
-            let text = format!(
-                "{} returned no result at {}: {}{reason}",
-                op.server(),
-                seconds(op.invoked),
-                op.describe()
-            );
-            Violation::of_call(timeline, call, text, [])
-        }));
+
+        has_request_in_fault |= op.side.is_some_and(|side| side != Side::Whole);
+        match op.outcome {
+            OpOutcome::Ok => result.add(None),
+            OpOutcome::Fail | OpOutcome::Info => result.add(Some(violation(timeline, call))),
+        }
     }
-    if in_faults == 0 && timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
+
+    // Any system responds while nothing is broken, so a run with faults must have tested one.
+    let servers = timeline.run.header.nodes.len();
+    if !has_request_in_fault && timeline.faults.leave_a_node_running(servers) {
         result.doubt = Some("no request was sent during a fault".to_owned());
     }
-    let stalled = result.skipped.len();
-    result.note = (stalled > 0)
-        .then(|| format!("not checked: {} while the machine stalled", plural(stalled, "request")));
+
+    if !result.skipped.is_empty() {
+        let requests = plural(result.skipped.len(), "request");
+        result.note = Some(format!("not checked: {requests} while the machine stalled"));
+    }
     result
 }
 
+fn violation(timeline: &Timeline, call: OpIndex) -> Violation {
+    let op = &timeline.ops[call];
+    let reason = op.error.map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let text = format!(
+        "{} returned no result at {}: {}{reason}",
+        op.server(),
+        seconds(op.invoked),
+        op.describe()
+    );
+    Violation::of_call(timeline, call, text, [])
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::ops::ClientOp;

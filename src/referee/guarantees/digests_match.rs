@@ -1,11 +1,26 @@
 //! A keep-alive response contains the digest of the fencing tokens that the lease holds (protocol
 //! H1). This is the only way for a holder to learn that another client has deleted one of its
 //! entries.
+//!
+//! A *grant* is one registration or membership, and has a fencing token. The *digest* is the XOR of
+//! the hashes of a lease's fencing tokens. This history is a violation:
+//!
+//! ```text
+//! 1.0 s   alice registers job-1 under her lease, and gets the fencing token 7
+//! 2.0 s   bob deletes job-1, and the server acknowledges that
+//! 3.0 s   the same server responds to alice's keep-alive with a digest that still includes 7
+//! ```
+//!
+//! For each keep-alive, the check decides from the history whether each grant of the lease was
+//! held, lost or uncertain at the responding server. A correct system is not accused, because the
+//! digest may include any subset of the uncertain grants, and a keep-alive is left out if the lease
+//! may have a fencing token that no client has seen.
 
-use quorate_api::TokenDigest;
+use quorate_api::{NodeId, TokenDigest};
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
+use crate::analysis::grants::GrantIndex;
 use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
 use crate::analysis::ops::{ClientOp, OpIndex};
@@ -25,70 +40,69 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// Maximum number of a lease's grants whose presence in a digest is uncertain. Each one doubles the
-/// search.
-const DOUBTFUL_MAX: usize = 8;
+/// Maximum number of uncertain grants for one keep-alive. Each doubles the possible digests.
+const UNCERTAIN_MAX: usize = 8;
+
 /// Maximum gap between two views of a node. It equals the shortest TTL, so that a lease cannot
 /// appear and expire unobserved.
 const VIEWS_APART_NS: u64 = 1_000_000_000;
+
+/// A grant of a lease, as the server of one keep-alive must have seen it.
+struct GrantState<'a> {
+    leased: &'a LeasedGrant<'a>,
+    presence: Presence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The digest must include the grant.
+    Held,
+    /// The digest must omit the grant.
+    Lost,
+    /// The history allows both.
+    Uncertain,
+}
+
+/// The result of checking the digest of one keep-alive.
+enum DigestCheck {
+    Correct {
+        has_lost_grant: bool,
+    },
+    Wrong(Violation),
+    /// The history does not determine the digest, so the keep-alive is not a case.
+    Undecided,
+}
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
     let mut result = GuaranteeResult::default();
     let mut after_loss = 0;
-    let mut open = 0;
+    let mut undecided = 0;
+
     for lease in leased::all(timeline).values() {
-        for (call, op) in
-            lease.calls.iter().filter(|(_, op)| !lease.may_be_revoked(op.span().to, None))
-        {
-            let Operation::KeepAlive {
-                result: Some(KeepAliveResult::Alive { digest: Some(digest), .. }),
-                ..
-            } = op.operation
-            else {
-                continue;
-            };
-            let asked = lease.grants.iter().filter(|leased| leased.grant.invoked < op.span().to);
-            let states: Vec<_> =
-                asked.map(|leased| (leased, is_held(timeline, &horizons, leased, op))).collect();
-            let tokens = |state| {
-                states
-                    .iter()
-                    .filter(move |(_, is)| *is == state)
-                    .map(|(leased, _)| leased.grant.token)
-            };
-            let doubtful: Vec<&str> = tokens(None).collect();
-            if has_unknown_token(lease, op) || doubtful.len() > DOUBTFUL_MAX {
-                open += 1;
+        for (call, op) in &lease.calls {
+            let Some(digest) = reported_digest(op) else { continue };
+
+            // A revocation may already have deleted the lease's entries.
+            if lease.may_be_revoked(op.span().to, None) {
                 continue;
             }
-            // Returns whether the digest matches once the fencing token `wrong` is toggled.
-            let fits = |wrong: Option<&str>| {
-                (0..1 << doubtful.len()).any(|choice: u32| {
-                    let chosen =
-                        doubtful.iter().enumerate().filter(|(at, _)| (choice >> at) & 1 == 1);
-                    let mut made = TokenDigest::from_iter(
-                        tokens(Some(true)).chain(chosen.map(|(_, token)| *token)),
-                    );
-                    wrong.into_iter().for_each(|token| made.toggle(token));
-                    made.to_string() == *digest
-                })
-            };
-            if fits(None) {
-                match doubtful.is_empty() {
-                    true => result.add(None),
-                    false => open += 1,
+
+            match check_digest(timeline, &horizons, lease, *call, digest) {
+                DigestCheck::Correct { has_lost_grant } => {
+                    result.add(None);
+                    after_loss += usize::from(has_lost_grant);
                 }
-                after_loss +=
-                    usize::from(doubtful.is_empty() && tokens(Some(false)).next().is_some());
-                continue;
+                DigestCheck::Wrong(violation) => result.add(Some(violation)),
+                DigestCheck::Undecided => undecided += 1,
             }
-            let wrong = states.iter().find(|(leased, _)| fits(Some(leased.grant.token)));
-            result.add(Some(violation(timeline, lease, *call, wrong.copied())));
         }
     }
-    result.doubt = (result.cases + open == 0).then(|| "no response had a digest".to_owned());
-    let left_out = plural(open, "keep-alive");
+
+    if result.cases + undecided == 0 {
+        result.doubt = Some("no response had a digest".to_owned());
+    }
+    let left_out = plural(undecided, "keep-alive");
     result.note = Some(format!(
         "{after_loss} followed the loss of an entry; not checked: {left_out} while the state of an \
          entry was uncertain"
@@ -96,106 +110,240 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
-/// Returns whether a request without a response may have attached a grant to the lease.
-fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
-    let binds =
-        |op: &ClientOp| matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
-    let mut earlier = lease.calls.iter().filter(|(_, op)| op.invoked < keep_alive.span().to);
-    earlier.any(|(_, op)| binds(op) && op.possible() && op.acked().is_none())
-}
-
-/// Returns whether the lease held the grant at the node that served the keep-alive, or `None` if
-/// that is uncertain.
-fn is_held(
-    timeline: &Timeline,
-    horizons: &Horizons,
-    leased: &LeasedGrant,
-    keep_alive: &ClientOp,
-) -> Option<bool> {
-    let grant = leased.grant;
-    let span = keep_alive.span();
-    let node = keep_alive.node?;
-    let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
-    let is_restarted = |from: u64| was_killed(timeline, node, Span { from, to: span.to });
-    let is_gone = grants.ended_by(grant).any(|end| {
-        let is_known = timeline.one_order() || (end.node == node && !is_restarted(end.span.from));
-        is_known
-            && end.acked.is_some_and(|acked| acked < span.from)
-            && timeline.ops[end.call].operation.lease().is_none()
-    });
-    if is_gone {
-        return Some(false);
-    }
-    if timeline.one_order() {
-        return (grant.acked < span.from && span.to < leased.given_up).then_some(true);
-    }
-    let (Some(before), Some(after)) = horizons.around(node, span) else { return None };
-    let before = before.seen;
-    let after = after.seen;
-    let both = Span { from: before.from, to: after.at };
-    let is_steady = both.len() < VIEWS_APART_NS
-        && both.to < leased.given_up
-        && !was_killed(timeline, node, both);
-    let has_older_competitor = || {
-        grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked)
-    };
-    match (leased.is_in(before.view), leased.is_in(after.view)) {
-        _ if !is_steady || !leased.is_distinct => None,
-        // After a partition heals, an older grant of the name may arrive and be deleted between the
-        // two views.
-        (true, true) if !leased.of_group && has_older_competitor() && !is_calm(timeline, both) => {
-            None
-        }
-        (true, true) => Some(true),
-        // At any other node, the grant may have arrived and been deleted between the views.
-        (false, false)
-            if grant.node == Some(node) && grant.acked < both.from && !leased.of_group =>
-        {
-            let lease = timeline.leases.get(grant.lease?)?;
-            lease.revoked.is_none_or(|revoked| both.to < revoked.invoked).then_some(false)
+/// Returns the digest in the response, if the operation is a successful keep-alive that has one.
+fn reported_digest<'a>(op: &ClientOp<'a>) -> Option<&'a str> {
+    match op.operation {
+        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { digest, .. }), .. } => {
+            digest.as_deref()
         }
         _ => None,
     }
 }
 
-/// Describes a wrong digest. `wrong` is the single grant that explains the mismatch, together with
-/// whether the lease held it.
+/// Compares the digest that a keep-alive reported with those that the history allows.
+fn check_digest(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    lease: &UsedLease,
+    call: OpIndex,
+    reported: &str,
+) -> DigestCheck {
+    let keep_alive = &timeline.ops[call];
+    if has_unknown_token(lease, keep_alive) {
+        return DigestCheck::Undecided;
+    }
+
+    // Only a grant that was requested before the response can be in the digest.
+    let mut states = Vec::new();
+    for leased in lease.grants.iter().filter(|leased| leased.grant.invoked < keep_alive.span().to) {
+        let presence = presence(timeline, horizons, leased, keep_alive);
+        states.push(GrantState { leased, presence });
+    }
+    let uncertain = tokens(&states, Presence::Uncertain).count();
+    if uncertain > UNCERTAIN_MAX {
+        return DigestCheck::Undecided;
+    }
+
+    // Uncertain grants cannot excuse a digest that matches no combination of them.
+    let possible = possible_digests(&states);
+    if !possible.iter().any(|digest| digest.to_string() == reported) {
+        let wrong = states.iter().find(|state| explains_mismatch(state, &possible, reported));
+        return DigestCheck::Wrong(violation(timeline, lease, call, wrong));
+    }
+
+    // A match is a case only if no other digest would have matched too.
+    if uncertain > 0 {
+        return DigestCheck::Undecided;
+    }
+    let has_lost_grant = states.iter().any(|state| state.presence == Presence::Lost);
+    DigestCheck::Correct { has_lost_grant }
+}
+
+/// Returns whether a request without a response may have attached a grant to the lease.
+fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
+    lease.calls.iter().any(|(_, op)| {
+        let attaches = matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
+        attaches && op.invoked < keep_alive.span().to && op.possible() && op.acked().is_none()
+    })
+}
+
+/// Returns the fencing tokens of the grants with this presence.
+fn tokens<'a>(states: &[GrantState<'a>], presence: Presence) -> impl Iterator<Item = &'a str> {
+    let matching = states.iter().filter(move |state| state.presence == presence);
+    matching.map(|state| state.leased.grant.token)
+}
+
+/// Returns the digests of all held grants together with each subset of the uncertain grants.
+fn possible_digests(states: &[GrantState]) -> Vec<TokenDigest> {
+    let mut digests = vec![TokenDigest::from_iter(tokens(states, Presence::Held))];
+    for token in tokens(states, Presence::Uncertain) {
+        let hash = TokenDigest::from_iter([token]);
+        for mut digest in digests.clone() {
+            digest.toggle_all(hash);
+            digests.push(digest);
+        }
+    }
+    digests
+}
+
+/// Returns whether the reported digest differs from a possible one by exactly this grant.
+fn explains_mismatch(state: &GrantState, possible: &[TokenDigest], reported: &str) -> bool {
+    possible.iter().copied().any(|mut digest| {
+        digest.toggle(state.leased.grant.token);
+        digest.to_string() == reported
+    })
+}
+
+/// Decides whether the lease held the grant at the node that served the keep-alive.
+fn presence(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    leased: &LeasedGrant,
+    keep_alive: &ClientOp,
+) -> Presence {
+    let span = keep_alive.span();
+    let Some(node) = keep_alive.node else { return Presence::Uncertain };
+    if knows_of_deletion(timeline, leased, node, span) {
+        return Presence::Lost;
+    }
+
+    // Without consensus, a response from one node says nothing about the state of another.
+    if !timeline.one_order() {
+        return presence_in_views(timeline, horizons, leased, node, span);
+    }
+
+    // With consensus, a grant exists from its acknowledgement until a request may have deleted it.
+    if leased.grant.acked < span.from && span.to < leased.given_up {
+        Presence::Held
+    } else {
+        Presence::Uncertain
+    }
+}
+
+/// Returns whether the node must have known, before the keep-alive began, that a client had deleted
+/// the grant. The end of the whole lease does not count as a deletion.
+fn knows_of_deletion(
+    timeline: &Timeline,
+    leased: &LeasedGrant,
+    node: NodeId,
+    keep_alive: Span,
+) -> bool {
+    grant_index(timeline, leased).ended_by(leased.grant).any(|end| {
+        let is_earlier = end.acked.is_some_and(|acked| acked < keep_alive.from);
+        let is_end_of_lease = timeline.ops[end.call].operation.lease().is_some();
+        if !is_earlier || is_end_of_lease {
+            return false;
+        }
+
+        // Without consensus, only the process that acknowledged the deletion is sure to know of it.
+        let since_deletion = Span { from: end.span.from, to: keep_alive.to };
+        timeline.one_order() || (end.node == node && !was_killed(timeline, node, since_deletion))
+    })
+}
+
+/// Infers the presence of a grant from two *views*, which are snapshots of the node's local state:
+/// the last view before the keep-alive, and the first view after it.
+fn presence_in_views(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    leased: &LeasedGrant,
+    node: NodeId,
+    keep_alive: Span,
+) -> Presence {
+    let grant = leased.grant;
+    let (Some(before), Some(after)) = horizons.around(node, keep_alive) else {
+        return Presence::Uncertain;
+    };
+
+    // The views stand for the time between them only if no expiry, deletion or restart can have
+    // intervened, and if they can tell this grant from all others.
+    let between = Span { from: before.seen.from, to: after.seen.at };
+    let is_steady = between.len() < VIEWS_APART_NS
+        && between.to < leased.given_up
+        && !was_killed(timeline, node, between);
+    if !is_steady || !leased.is_distinct {
+        return Presence::Uncertain;
+    }
+
+    let is_shown = leased.is_in(before.seen.view);
+    if is_shown != leased.is_in(after.seen.view) {
+        return Presence::Uncertain;
+    }
+
+    // Both views show the grant. But after a partition heals, an older grant of the name may
+    // arrive, shadow this one, and be deleted between the two views.
+    if is_shown {
+        let may_be_shadowed = has_older_competitor(timeline, leased) && !is_calm(timeline, between);
+        return if may_be_shadowed { Presence::Uncertain } else { Presence::Held };
+    }
+
+    // Neither view shows the grant. That proves a loss only at the node that had granted the name.
+    // At any other node, the grant may have arrived and been deleted between the views.
+    let was_granted_here =
+        !leased.of_group && grant.node == Some(node) && grant.acked < between.from;
+    let Some(lease) = grant.lease.and_then(|id| timeline.leases.get(id)) else {
+        return Presence::Uncertain;
+    };
+    let may_be_revoked = lease.revoked.is_some_and(|revoked| revoked.invoked <= between.to);
+    if was_granted_here && !may_be_revoked { Presence::Lost } else { Presence::Uncertain }
+}
+
+/// Returns whether the grant is of a name that another owner may have been granted earlier.
+fn has_older_competitor(timeline: &Timeline, leased: &LeasedGrant) -> bool {
+    if leased.of_group {
+        return false;
+    }
+    let grant = leased.grant;
+    let of_name = timeline.names.of(grant.key);
+    of_name.iter().any(|other| other.owner != grant.owner && other.invoked < grant.acked)
+}
+
+/// Returns the index that contains the grant: that of the groups, or that of the names.
+fn grant_index<'a>(timeline: &'a Timeline, leased: &LeasedGrant) -> &'a GrantIndex<'a> {
+    if leased.of_group { &timeline.groups } else { &timeline.names }
+}
+
+/// Describes a wrong digest. `wrong` is the single grant that explains the mismatch, if one does.
 fn violation(
     timeline: &Timeline,
     lease: &UsedLease,
     call: OpIndex,
-    wrong: Option<(&LeasedGrant, Option<bool>)>,
+    wrong: Option<&GrantState>,
 ) -> Violation {
-    let op = &timeline.ops[call];
+    let keep_alive = &timeline.ops[call];
     let id = lease.id;
-    let (key, what) = match wrong {
-        Some((leased, Some(true))) => (
+    let (key, error) = match wrong {
+        Some(GrantState { leased, presence: Presence::Held }) => (
             leased.grant.key,
             format!("omits fencing token {}, which the lease held", leased.grant.token),
         ),
-        Some((leased, _)) => (
+        Some(GrantState { leased, .. }) => (
             leased.grant.key,
             format!("includes fencing token {}, which the lease had lost", leased.grant.token),
         ),
         None => (id, "does not match the fencing tokens that the lease held".to_owned()),
     };
     let text = format!(
-        "the digest that {} returned for lease {id} at {} {what}",
-        op.server(),
-        seconds(op.span().to)
+        "the digest that {} returned for lease {id} at {} {error}",
+        keep_alive.server(),
+        seconds(keep_alive.span().to)
     );
-    let concerned = lease
-        .grants
-        .iter()
-        .filter(|leased| leased.grant.key == key && leased.grant.invoked < op.invoked);
-    let calls = concerned.flat_map(|leased| {
-        let grants = if leased.of_group { &timeline.groups } else { &timeline.names };
-        let ends = grants.endings_of(leased.grant).filter(|end| end.span.from < op.invoked);
-        ends.map(|end| end.call).chain([leased.grant.op]).collect::<Vec<_>>()
-    });
-    Violation { key: key.to_owned(), ..Violation::of_call(timeline, call, text, calls) }
+
+    // Cite the earlier requests that deleted or created the lease's grants of this key.
+    let mut cited = Vec::new();
+    for leased in &lease.grants {
+        if leased.grant.key == key && leased.grant.invoked < keep_alive.invoked {
+            let ends = grant_index(timeline, leased).endings_of(leased.grant);
+            let earlier_ends = ends.filter(|end| end.span.from < keep_alive.invoked);
+            cited.extend(earlier_ends.map(|end| end.call));
+            cited.push(leased.grant.op);
+        }
+    }
+    Violation { key: key.to_owned(), ..Violation::of_call(timeline, call, text, cited) }
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use quorate_api::TokenDigest;

@@ -1,8 +1,23 @@
-//! An acknowledged write survives every fault. Unlike `nothing_lost`, this excuses neither a loss
-//! of memory nor a conflict, so its row means the same for every system.
+//! An acknowledged write survives every fault.
+//!
+//! For example, this history is a violation:
+//!
+//! ```text
+//! 1.0 s   server 1 grants job-1 to alice, without a lease
+//! 2.0 s   all servers are killed and restarted
+//! 9.0 s   the run ends, and no server shows alice as the owner of job-1
+//! ```
+//!
+//! Unlike `nothing_lost`, this check excuses neither a loss of memory nor a conflict, so its row in
+//! the report means the same for every system. The result counts only against systems with
+//! linearizable writes, which have neither excuse.
+//!
+//! A correct system is not accused, because an entry is left out if a lease or any request, even
+//! one without a response, may have deleted it. An entry that one server still has is not lost.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
+use crate::analysis::grants::AckedGrant;
 use crate::analysis::losses;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -21,21 +36,31 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     for (grant, is_lost) in losses::lasting_grants(timeline) {
-        result.add(is_lost.then(|| {
-            let text = format!(
-                "{} acknowledged the entry of {} at {}, which was gone at the end",
-                timeline.ops[grant.op].server(),
-                grant.owner,
-                seconds(grant.acked)
-            );
-            let span = Span { from: grant.invoked, to: timeline.run_end() };
-            Violation::new(grant.key, text, span, [grant.op])
-        }));
+        if is_lost {
+            result.add(Some(violation(timeline, grant)));
+        } else {
+            result.add(None);
+        }
     }
+
+    // The reason is reported only if there was no case.
     result.untested_reason = Some("no entry was meant to last, and was read at the end".to_owned());
     result
 }
 
+fn violation(timeline: &Timeline, lost: &AckedGrant) -> Violation {
+    let text = format!(
+        "{} acknowledged the entry of {} at {}, which was gone at the end",
+        timeline.ops[lost.op].server(),
+        lost.owner,
+        seconds(lost.acked)
+    );
+    let span = Span { from: lost.invoked, to: timeline.run_end() };
+    Violation::new(lost.key, text, span, [lost.op])
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;

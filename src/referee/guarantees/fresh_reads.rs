@@ -1,5 +1,17 @@
-//! No read is stale. Linearizability implies this, but its checker reports only one read per key,
-//! whereas this check finds them all.
+//! No read is stale: a read reflects every write that was acknowledged before the read began.
+//!
+//! For example, this history is a violation:
+//!
+//! ```text
+//! 1.0 s   server 1 acknowledges that alice has registered job-1
+//! 1.1 s   a client asks server 2 for job-1, and the response says that it has no owner
+//! ```
+//!
+//! Linearizability implies this guarantee, but its checker reports only one read for each key,
+//! whereas [`stale::find`] finds them all.
+//!
+//! A correct system is not accused, because a write counts only if its response came before the
+//! read was sent. A missing entry is excused if a request or a lease may have deleted it.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::ms;
@@ -19,15 +31,19 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let found = stale::find(timeline);
-    let violation = |StaleRead { read, write, age }: &StaleRead| {
-        let shown = timeline.ops[*read].describe();
-        let written = timeline.ops[*write].describe();
-        let text = format!("“{shown}” began {:.1} ms after “{written}” was acknowledged", ms(*age));
-        Violation::of_call(timeline, *read, text, [*write])
-    };
-    GuaranteeResult::new(found.reads, found.list.iter().map(violation).collect())
+    let violations = found.list.iter().map(|stale| violation(timeline, stale)).collect();
+    GuaranteeResult::new(found.reads, violations)
 }
 
+fn violation(timeline: &Timeline, stale: &StaleRead) -> Violation {
+    let read = timeline.ops[stale.read].describe();
+    let write = timeline.ops[stale.write].describe();
+    let text = format!("“{read}” began {:.1} ms after “{write}” was acknowledged", ms(stale.age));
+    Violation::of_call(timeline, stale.read, text, [stale.write])
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::guarantees::linearizable_groups::tests::MISSED_MEMBER;

@@ -1,4 +1,17 @@
 //! Without consensus, a free name is still granted only once while all servers work (protocol A16).
+//!
+//! Before a server grants a free name, it asks the name's arbiter for a *reservation*. If the
+//! server grants the name without one, its response says "unreserved". This history is a violation:
+//!
+//! ```text
+//! 1.000 s   server 1 grants job-1 to alice, with a reservation
+//! 1.001 s   server 2 grants job-1 to bob, with a reservation, while alice still holds it
+//! ```
+//!
+//! Reservations guarantee nothing during a fault. A correct system is not accused, because two
+//! grants are compared only if the period of their requests was *calm*: the servers had recovered
+//! from every fault and every stall of the test machine, and no unreserved grant of the name can
+//! have been on its way to the other servers.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
@@ -21,100 +34,171 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let reason = "no name was contested while all servers worked".to_owned();
-    let mut result = GuaranteeResult { untested_reason: Some(reason), ..Default::default() };
+    let mut result = GuaranteeResult::default();
     let unsettled = unsettled_periods(timeline);
-    let is_near_fault = |span| unsettled.iter().any(|period| period.touches(span));
+
     for name in timeline.names.keys() {
-        let requests = registrations(timeline, name);
-        let is_calm = |span| !is_near_fault(span) && !admits(timeline, &requests, span);
+        let registrations = registrations(timeline, name);
+        let contest = NameContest { timeline, unsettled: &unsettled, registrations };
         let grants = timeline.names.of(name);
-        for (at, grant) in grants.iter().enumerate().filter(|(_, grant)| grant.fresh) {
-            let held = timeline.names.surely_held(grant, timeline.run_end());
-            let with = |other: Span| Span {
-                from: grant.invoked.min(other.from),
-                to: grant.acked.max(other.to),
-            };
-            let twice = grants[at + 1..].iter().find(|other| {
-                other.fresh
-                    && is_calm(with(timeline.ops[other.op].span()))
-                    && collide(timeline, grant, other)
-            });
-            let is_contested = requests.iter().any(|(owner, op)| {
-                *owner != grant.owner && held.touches(op.span()) && is_calm(with(op.span()))
-            });
-            if twice.is_some() || is_contested {
-                result.add(twice.map(|other| {
-                    let text = format!(
-                        "granted to {} at {} and to {} at {}, both with a reservation",
-                        grant.owner,
-                        seconds(grant.acked),
-                        other.owner,
-                        seconds(other.acked)
-                    );
-                    let span = with(timeline.ops[other.op].span());
-                    Violation::new(name, text, span, [grant.op, other.op])
-                }));
+
+        for (position, grant) in grants.iter().enumerate() {
+            // A response that only confirms an earlier grant says nothing about a reservation.
+            if !grant.fresh {
+                continue;
+            }
+
+            // A grant that nobody else asked for could not have been made twice, and is not a case.
+            if let Some(second) = contest.second_grant(grant, &grants[position + 1..]) {
+                result.add(Some(violation(timeline, grant, second)));
+            } else if contest.is_contested(grant) {
+                result.add(None);
             }
         }
     }
-    GuaranteeResult { skipped: unsettled, ..result }
-}
 
-/// Returns the registrations of a name that may have been executed, each with its owner.
-fn registrations<'a>(timeline: &'a Timeline, of: &str) -> Vec<(&'a str, &'a ClientOp<'a>)> {
-    let possible = timeline.ops.iter().filter(|op| op.possible());
-    let registration = |op: &'a ClientOp| match op.operation {
-        Operation::Register { name, owner, .. } if name == of => Some((owner.as_str(), op)),
-        _ => None,
-    };
-    possible.filter_map(registration).collect()
-}
-
-/// Returns whether two grants had different owners at the same time, by the clients' responses or
-/// by a conflict record.
-fn collide(timeline: &Timeline, one: &AckedGrant, other: &AckedGrant) -> bool {
-    let held = |grant| timeline.names.surely_held(grant, timeline.run_end());
-    let is_recorded = |loser: &AckedGrant, winner: &AckedGrant| {
-        let mut records = timeline.reports.iter().flat_map(|report| report.records);
-        timeline.is_recorded_loser(loser)
-            && records
-                .any(|record| record.loser.1 == loser.token && record.winner.1 == winner.token)
-    };
-    one.owner != other.owner
-        && (held(one).meet(held(other)).is_some()
-            || is_recorded(one, other)
-            || is_recorded(other, one))
+    result.skipped = unsettled;
+    result.untested_reason = Some("no name was contested while all servers worked".to_owned());
+    result
 }
 
 /// Returns the periods in which the servers may not have recovered from a fault or a stall.
 fn unsettled_periods(timeline: &Timeline) -> Vec<Span> {
     let bounds = timeline.run.bounds;
-    let extend = |span: Span, by| Span { to: span.to.saturating_add(ns(by)), ..span };
-    let faults = timeline.faults.felt().map(|fault| fault.felt(timeline.run_end()));
-    let stalls = timeline.stalls.all().iter().map(|stall| extend(*stall, bounds.confirmation));
-    faults.map(|felt| extend(felt, bounds.convergence)).chain(stalls).collect()
+    let mut periods = Vec::new();
+    for fault in timeline.faults.felt() {
+        let active = fault.felt(timeline.run_end());
+        periods.push(Span { to: active.to.saturating_add(ns(bounds.convergence)), ..active });
+    }
+    for stall in timeline.stalls.all() {
+        periods.push(Span { to: stall.to.saturating_add(ns(bounds.confirmation)), ..*stall });
+    }
+    periods
 }
 
-/// Returns whether a grant without a reservation may have been on its way within the span. Such a
-/// grant can also end another reservation of its server.
-fn admits(timeline: &Timeline, requests: &[(&str, &ClientOp)], span: Span) -> bool {
-    let near = reaching_back(span, ns(timeline.run.bounds.confirmation));
-    requests.iter().filter(|(_, op)| op.span().touches(near)).any(|(_, op)| {
-        matches!(
-            op.operation,
-            Operation::Register {
-                result: None | Some(RegisterResult::Granted { unreserved: true, .. }),
-                ..
-            }
-        )
+/// A request to register a name.
+struct RegisterRequest<'a> {
+    owner: &'a str,
+    op: &'a ClientOp<'a>,
+}
+
+/// Returns the registrations of a name that may have been executed.
+fn registrations<'a>(timeline: &'a Timeline, wanted: &str) -> Vec<RegisterRequest<'a>> {
+    let mut registrations = Vec::new();
+    for op in timeline.ops.iter().filter(|op| op.possible()) {
+        if let Operation::Register { name, owner, .. } = op.operation
+            && name == wanted
+        {
+            registrations.push(RegisterRequest { owner, op });
+        }
+    }
+    registrations
+}
+
+/// The requests that competed for one name.
+struct NameContest<'a> {
+    timeline: &'a Timeline<'a>,
+    unsettled: &'a [Span],
+    registrations: Vec<RegisterRequest<'a>>,
+}
+
+impl<'a> NameContest<'a> {
+    /// Finds a grant among the later ones that the reservation of `first` should have prevented.
+    fn second_grant(
+        &self,
+        first: &AckedGrant,
+        later: &'a [AckedGrant<'a>],
+    ) -> Option<&'a AckedGrant<'a>> {
+        later.iter().find(|second| {
+            second.fresh
+                && self.is_calm(covering_span(first, &self.timeline.ops[second.op]))
+                && collide(self.timeline, first, second)
+        })
+    }
+
+    /// Returns whether another client asked for the name in a calm period while the grant was held.
+    fn is_contested(&self, grant: &AckedGrant) -> bool {
+        let held = self.timeline.names.surely_held(grant, self.timeline.run_end());
+        self.registrations.iter().any(|request| {
+            request.owner != grant.owner
+                && held.touches(request.op.span())
+                && self.is_calm(covering_span(grant, request.op))
+        })
+    }
+
+    /// Returns whether the reservations of this name had to work throughout the span.
+    fn is_calm(&self, span: Span) -> bool {
+        if self.unsettled.iter().any(|period| period.touches(span)) {
+            return false;
+        }
+
+        // An unreserved grant matters until it has reached the other servers. Such a grant can also
+        // end another reservation of its server.
+        let replication = ns(self.timeline.run.bounds.confirmation);
+        let recent = Span { from: span.from.saturating_sub(replication), to: span.to };
+        let mut requests = self.registrations.iter();
+        !requests.any(|request| request.op.span().touches(recent) && may_be_unreserved(request.op))
+    }
+}
+
+/// Returns whether a registration was granted without a reservation, or has no response to tell.
+fn may_be_unreserved(op: &ClientOp) -> bool {
+    matches!(
+        op.operation,
+        Operation::Register {
+            result: None | Some(RegisterResult::Granted { unreserved: true, .. }),
+            ..
+        }
+    )
+}
+
+/// Returns the shortest period that contains both the request of a grant and another request.
+fn covering_span(grant: &AckedGrant, other: &ClientOp) -> Span {
+    Span { from: grant.invoked.min(other.invoked), to: grant.acked.max(other.span().to) }
+}
+
+/// Returns whether two grants had different owners at the same time, according to the clients'
+/// responses or to a conflict record.
+fn collide(timeline: &Timeline, one: &AckedGrant, other: &AckedGrant) -> bool {
+    if one.owner == other.owner {
+        return false;
+    }
+
+    let one_held = timeline.names.surely_held(one, timeline.run_end());
+    let other_held = timeline.names.surely_held(other, timeline.run_end());
+    one_held.meet(other_held).is_some()
+        || lost_to(timeline, one, other)
+        || lost_to(timeline, other, one)
+}
+
+/// Returns whether a server recorded a conflict between exactly this loser and this winner.
+fn lost_to(timeline: &Timeline, loser: &AckedGrant, winner: &AckedGrant) -> bool {
+    if !timeline.is_recorded_loser(loser) {
+        return false;
+    }
+
+    let mut records = timeline.reports.iter().flat_map(|report| report.records);
+    records.any(|record| {
+        let (_, loser_token) = &record.loser;
+        let (_, winner_token) = &record.winner;
+        loser_token == loser.token && winner_token == winner.token
     })
 }
 
-fn reaching_back(span: Span, ns: u64) -> Span {
-    Span { from: span.from.saturating_sub(ns), to: span.to }
+fn violation(timeline: &Timeline, first: &AckedGrant, second: &AckedGrant) -> Violation {
+    let text = format!(
+        "granted to {} at {} and to {} at {}, both with a reservation",
+        first.owner,
+        seconds(first.acked),
+        second.owner,
+        seconds(second.acked)
+    );
+    let span = covering_span(first, &timeline.ops[second.op]);
+    Violation::new(first.key, text, span, [first.op, second.op])
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
@@ -123,13 +207,18 @@ pub mod tests {
     use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::shared::history::{Conflict, Operation, Process, RegisterResult};
 
-    /// Grants a held name to a second client, either before the first fault or during a fault.
-    fn grant_again(
-        real: &Timeline,
-        edit: &mut Edit,
-        in_fault: bool,
-        unreserved: bool,
-    ) -> Option<String> {
+    /// The circumstance that makes a second grant acceptable.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Excuse {
+        None,
+        DuringFault,
+        Unreserved,
+    }
+
+    /// Grants a held name to a second client, before the first fault unless a fault is the excuse.
+    fn grant_again(real: &Timeline, edit: &mut Edit, excuse: Excuse) -> Option<String> {
+        let in_fault = excuse == Excuse::DuringFault;
+        let unreserved = excuse == Excuse::Unreserved;
         let fits = |grant: &&AckedGrant| {
             let at = grant.acked + 2 * MS;
             let is_due =
@@ -157,14 +246,14 @@ pub mod tests {
     // The recorded run of `ap` is older than reservations, and violates this guarantee.
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp", "a name is granted twice without a fault", |real, edit| {
-            grant_again(real, edit, false, false)
+            grant_again(real, edit, Excuse::None)
         }),
         Mutation::detected("cp", "a released grant wins a conflict", lose_against_predecessor),
         Mutation::harmless("cp", "the second response admits it", |real, edit| {
-            grant_again(real, edit, false, true)
+            grant_again(real, edit, Excuse::Unreserved)
         }),
         Mutation::harmless("cp", "a name is granted twice during a fault", |real, edit| {
-            grant_again(real, edit, true, false)
+            grant_again(real, edit, Excuse::DuringFault)
         }),
         Mutation::unknown("cp", "no response claims a reservation", |_, edit| {
             for event in &mut edit.events {

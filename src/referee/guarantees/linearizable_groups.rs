@@ -1,4 +1,16 @@
-//! Groups are linearizable. Each group is checked separately.
+//! Groups are linearizable: each request about a group appears to take effect at one instant
+//! between its invocation and its response.
+//!
+//! For example, this history is a violation, because the list must come after the join:
+//!
+//! ```text
+//! 1.0 s   server 1 acknowledges that alice has joined the group "workers"
+//! 1.1 s   a client asks server 2 for the members of "workers", and the list lacks alice
+//! ```
+//!
+//! Each group is checked separately, with the same search as a name ([`check_keys`]). A correct
+//! system is not accused, because the search reports a violation only if no order of the requests
+//! explains the responses. A request without a response may take effect late, or never.
 
 use super::linearizable_names::check_keys;
 use super::{Guarantee, GuaranteeId, GuaranteeResult};
@@ -20,6 +32,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     check_keys(timeline, Scope::Groups)
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::ops::ClientOp;
@@ -75,6 +89,7 @@ pub mod tests {
             );
             Some(grant.key.into())
         });
+
     pub const MISSED_MEMBER: Mutation =
         Mutation::detected("cp", "a list lacks a member", |real, edit| {
             let lists = real

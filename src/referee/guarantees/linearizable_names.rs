@@ -1,4 +1,17 @@
-//! Names are linearizable (Herlihy and Wing 1990). Each name is checked separately.
+//! Names are linearizable (Herlihy and Wing 1990): each request about a name appears to take effect
+//! at one instant between its invocation and its response.
+//!
+//! For example, this history is a violation, because bob's request must come second and fail:
+//!
+//! ```text
+//! 1.0 s   server 1 acknowledges that alice has registered job-1
+//! 1.1 s   bob asks server 2 for job-1 and is granted it, although nobody has released it
+//! ```
+//!
+//! For each name separately, [`linearizable::check`] searches for an order of the requests in which
+//! a single server would have given the same responses. A correct system is not accused, because
+//! the search reports a violation only if there is no such order. A request without a response may
+//! take effect late, or never. If the search reaches its step limit, the verdict is unknown.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::linearizable::{self, KeyResult, Scope};
@@ -20,34 +33,39 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     check_keys(timeline, Scope::Names)
 }
 
-/// Checks each key, and counts those for which the search finished.
+/// Checks the linearizability of each key in the scope. A key is a case if its search finished.
 pub fn check_keys(timeline: &Timeline, scope: Scope) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     let mut undecided = Vec::new();
-    for (key, of_key) in linearizable::check(timeline, scope) {
-        match of_key {
+
+    for (key, outcome) in linearizable::check(timeline, scope) {
+        match outcome {
             KeyResult::Linearizable => result.add(None),
-            KeyResult::Unknown(reason) => undecided.push(format!("{key}: {reason}")),
             KeyResult::NotLinearizable { culprit, calls, text } => {
-                result.add(Some(Violation {
-                    key,
-                    ..Violation::of_call(timeline, culprit, text, calls)
-                }));
+                let violation = Violation::of_call(timeline, culprit, text, calls);
+                result.add(Some(Violation { key, ..violation }));
             }
+            KeyResult::Unknown(reason) => undecided.push(format!("{key}: {reason}")),
         }
     }
-    result.doubt = undecided
-        .first()
-        .map(|first| format!("{} not decided ({first})", plural(undecided.len(), "key")));
+
+    // A single undecided key may hide a violation, however many others have passed.
+    if let Some(first) = undecided.first() {
+        let keys = plural(undecided.len(), "key");
+        result.doubt = Some(format!("{keys} not decided ({first})"));
+    }
     result
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
+    use crate::guarantees::entry_edits;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::shared::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
+    use crate::shared::history::{EventKind, ObjectKey, Operation, RegisterResult};
 
     /// Chooses a grant that nothing can have deleted in the millisecond after its response.
     pub fn standing<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
@@ -69,12 +87,7 @@ pub mod tests {
 
     /// Returns a read of the grant's name, which shows the grant or nobody.
     pub fn whereis(grant: &AckedGrant, shows: bool) -> Operation {
-        let (owner, token) =
-            shows.then(|| (grant.owner.to_owned(), grant.token.to_owned())).unzip();
-        Operation::Whereis {
-            name: grant.key.to_owned(),
-            result: Some(WhereisResult { owner, token }),
-        }
+        entry_edits::whereis(grant.key, if shows { Some(grant) } else { None })
     }
 
     pub fn register_intruder(name: &str, result: RegisterResult) -> Operation {
@@ -96,18 +109,21 @@ pub mod tests {
             );
             Some(grant.key.into())
         });
+
     pub const MISSED_GRANT: Mutation =
         Mutation::detected("cp", "a read misses a grant", |real, edit| {
             let grant = standing(real, edit)?;
             edit.call(grant.acked + 1, 1, whereis(grant, false));
             Some(grant.key.into())
         });
+
     pub const ENDED_GRANT: Mutation =
         Mutation::detected("cp", "a read shows a deleted grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
             edit.call(ended + 1, 1, whereis(grant, true));
             Some(grant.key.into())
         });
+
     pub const EARLY_READ: Mutation =
         Mutation::harmless("cp", "a read shows a grant before its response", |real, edit| {
             let grant =
@@ -115,6 +131,7 @@ pub mod tests {
             edit.call(grant.acked - 2_000, 1, whereis(grant, true));
             Some(grant.key.into())
         });
+
     pub const LOST_RESPONSE: Mutation =
         Mutation::harmless("cp", "the response to a grant is lost", |real, edit| {
             let grant = standing(real, edit)?;

@@ -1,4 +1,17 @@
-//! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
+//! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register: each read,
+//! write and `cas` appears to take effect at one instant between its invocation and its response.
+//!
+//! For example, this history is a violation, because the read must come after the second write:
+//!
+//! ```text
+//! 1.0 s   a write of 3 to the key x is acknowledged
+//! 1.1 s   a write of 4 to x is sent and acknowledged
+//! 1.2 s   a read of x is sent, and returns 3
+//! ```
+//!
+//! Each key is checked separately, with the same search as a name ([`check_keys`]). A correct
+//! system is not accused, because the search reports a violation only if no order of the requests
+//! explains the responses. A request without a response may take effect late, or never.
 
 use super::linearizable_names::check_keys;
 use super::{Guarantee, GuaranteeId, GuaranteeResult};
@@ -21,11 +34,14 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = check_keys(timeline, Scope::Registers);
+
     // The proof may not need the write of the impossible value, but a person who reads the report
     // does.
     for violation in &mut result.violations {
-        let source = violation.culprit.and_then(|culprit| source_of_value(timeline, culprit));
-        if let Some(source) = source.filter(|source| !violation.calls.contains(source)) {
+        if let Some(culprit) = violation.culprit
+            && let Some(source) = source_of_value(timeline, culprit)
+            && !violation.calls.contains(&source)
+        {
             violation.calls.push(source);
             violation.span.from = violation.span.from.min(timeline.ops[source].invoked);
         }
@@ -33,24 +49,30 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
-/// Returns the request that tried to write the value that another request read or compared with.
+/// Finds the first request that tried to write the value that `call` read or compared with.
 fn source_of_value(timeline: &Timeline, call: OpIndex) -> Option<OpIndex> {
     let reader = &timeline.ops[call];
-    let (Operation::Read { result: Some(ReadResult::Value(seen)), .. }
-    | Operation::Cas { from: seen, .. }) = reader.operation
-    else {
-        return None;
+    let seen = match reader.operation {
+        Operation::Read { result: Some(ReadResult::Value(value)), .. } => value,
+        Operation::Cas { from, .. } => from,
+        _ => return None,
     };
-    let source = timeline.ops.iter().position(|op| {
-        let writes_it = matches!(
-            op.operation,
-            Operation::Write { value, .. } | Operation::Cas { to: value, .. } if value == seen
-        );
-        writes_it && op.key() == reader.key() && op.invoked <= reader.span().to
-    });
-    source.map(OpIndex)
+
+    for (source, op) in timeline.indexed_ops() {
+        let written = match op.operation {
+            Operation::Write { value, .. } => value,
+            Operation::Cas { to, .. } => to,
+            _ => continue,
+        };
+        if written == seen && op.key() == reader.key() && op.invoked <= reader.span().to {
+            return Some(source);
+        }
+    }
+    None
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::ops::ClientOp;

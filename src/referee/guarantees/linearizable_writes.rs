@@ -1,5 +1,17 @@
 //! Writes are linearizable, regardless of what reads return. Raft with follower reads guarantees
 //! this.
+//!
+//! The response to a write reveals the state too. For example, this history is a violation, whereas
+//! a stale read that still showed alice at 1.1 s would be allowed:
+//!
+//! ```text
+//! 1.0 s   server 1 acknowledges that alice has released job-1
+//! 1.1 s   bob asks server 2 to register job-1, and the response says that alice holds it
+//! ```
+//!
+//! The check drops the reads, and then searches for an order of the requests about each name and
+//! group ([`check_keys`]). A correct system is not accused, because the search reports a violation
+//! only if no order explains the responses, and dropping reads only allows more orders.
 
 use super::linearizable_names::check_keys;
 use super::{Guarantee, GuaranteeId, GuaranteeResult};
@@ -21,6 +33,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     check_keys(timeline, Scope::Writes)
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::guarantees::linearizable_groups::tests::SECOND_JOIN;

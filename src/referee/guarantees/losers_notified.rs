@@ -1,5 +1,21 @@
 //! The owner of a leased grant learns from its keep-alives that it has lost a conflict (protocol
 //! A6).
+//!
+//! Without consensus, both sides of a partition may grant the same name. After the heal, one grant
+//! loses, and the servers write a *conflict record*. Every keep-alive response for the loser's
+//! lease must carry that record as a *notice*, until a keep-alive acknowledges it. This history is
+//! a violation:
+//!
+//! ```text
+//! 6.0 s   server 2 sends a watcher the event that bob has lost job-1 to alice
+//! 6.5 s   bob sends a keep-alive to server 2, and the response has no notice
+//! ```
+//!
+//! A false notice is a violation too, for example one that goes to an uninvolved lease.
+//!
+//! A record takes time to replicate. A correct system is not accused, because a notice is demanded
+//! only from a server that must have had the record: the same process has already revealed it, or
+//! the deadline for its replication has passed.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,7 +24,7 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
-use crate::analysis::ops::OpIndex;
+use crate::analysis::ops::{ClientOp, OpIndex};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::words::{plural, seconds};
@@ -26,68 +42,195 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// Evidence that a node had a loser's conflict record at some point within a span.
-struct RecordAt {
+/// The conflict records that the servers listed during the run, by id.
+type RecordsById<'t> = BTreeMap<&'t str, &'t Conflict>;
+
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let listed = timeline.reports.iter().flat_map(|report| report.records);
+    let records: RecordsById = listed.map(|record| (record.id.as_str(), record)).collect();
+    let mut result = GuaranteeResult::default();
+
+    // Every notice must be true.
+    for violation in false_notices(timeline, &records) {
+        result.add(Some(violation));
+    }
+
+    // Every loser that has a lease must get its notice.
+    let propagation = Propagation::of(timeline);
+    let keep_alives = keep_alives_by_lease(timeline);
+    let sightings = sightings_by_loser_token(timeline);
+    let mut unchecked = 0;
+    for record in records.values() {
+        let (_, token) = &record.loser;
+        let Some(grant) = timeline.grant(&record.name, token) else { continue };
+        let Some(lease) = grant.lease else { continue };
+        let loser = LeasedLoser {
+            timeline,
+            propagation: &propagation,
+            record,
+            grant,
+            keep_alives: keep_alives.get(lease).map(Vec::as_slice).unwrap_or_default(),
+            sightings: sightings.get(grant.token).map(Vec::as_slice).unwrap_or_default(),
+            dropped_at: dropped_everywhere_at(timeline, grant),
+        };
+        match loser.check() {
+            Notification::Delivered => result.add(None),
+            Notification::Missing(violation) => result.add(Some(violation)),
+            Notification::NeverDue => unchecked += 1,
+        }
+    }
+
+    result.untested_reason =
+        Some("no grant lost a conflict while its lease was kept alive".to_owned());
+    if unchecked > 0 {
+        result.note = Some(format!(
+            "not checked: {} that sent no keep-alive to a server that must have known of the \
+             conflict",
+            plural(unchecked, "loser")
+        ));
+    }
+    result
+}
+
+/// A leased grant that lost a conflict, with the evidence of who knew of the loss.
+struct LeasedLoser<'t> {
+    timeline: &'t Timeline<'t>,
+    propagation: &'t Propagation<'t>,
+    record: &'t Conflict,
+    grant: &'t AckedGrant<'t>,
+    /// The keep-alives of the grant's lease, in the order of their invocations.
+    keep_alives: &'t [OpIndex],
+    sightings: &'t [RecordSighting],
+    /// The time by which every node had been seen without the grant, if that happened.
+    dropped_at: Option<u64>,
+}
+
+/// Evidence that a node had a conflict record at some point within a span.
+struct RecordSighting {
     node: NodeId,
-    by: Span,
+    span: Span,
     /// True if the node notified the loser, and false if it sent an event to a watcher.
     is_notice: bool,
 }
 
-fn check(timeline: &Timeline) -> GuaranteeResult {
-    let propagation = Propagation::of(timeline);
-    let reported = timeline.reports.iter().flat_map(|report| report.records);
-    let records: BTreeMap<&str, &Conflict> =
-        reported.map(|record| (record.id.as_str(), record)).collect();
-    let mut result = GuaranteeResult::default();
-    let mut unchecked = 0;
-    let mut keep_alives: HashMap<&str, Vec<OpIndex>> = HashMap::new();
-    let mut had = conflict_events(timeline);
-    let mut misled = BTreeMap::new();
-    for (call, op) in timeline.indexed_ops() {
-        let Operation::KeepAlive { lease, .. } = op.operation else { continue };
-        keep_alives.entry(lease).or_default().push(call);
-        for record in lost(op.operation).unwrap_or_default() {
-            had.entry(&record.loser.1).or_default().extend(op.node.map(|node| RecordAt {
-                node,
-                by: op.span(),
-                is_notice: true,
-            }));
-            if let Some(text) = find_error(timeline, lease, record, &records) {
-                let violation = Violation {
-                    key: record.name.clone(),
-                    ..Violation::of_call(timeline, call, text, [])
-                };
-                misled.entry((lease, &record.id)).or_insert(violation);
-            }
-        }
-    }
-    misled.into_values().for_each(|violation| result.add(Some(violation)));
-    for record in records.values() {
-        let Some(grant) = timeline.grant(&record.name, &record.loser.1) else { continue };
-        let Some(lease) = grant.lease else { continue };
-        let calls = keep_alives.get(lease).map_or(&[][..], Vec::as_slice);
-        let had = had.get(grant.token).map_or(&[][..], Vec::as_slice);
-        match check_loser(timeline, &propagation, record, grant, calls, had) {
-            Some(violation) => result.add(violation),
-            None => unchecked += 1,
-        }
-    }
-    result.untested_reason =
-        Some("no grant lost a conflict while its lease was kept alive".to_owned());
-    result.note = (unchecked > 0).then(|| {
-        format!(
-            "not checked: {} that sent no keep-alive to a server that must have known of the \
-             conflict",
-            plural(unchecked, "loser")
-        )
-    });
-    result
+/// The result of checking the keep-alives of one loser.
+enum Notification {
+    Delivered,
+    Missing(Violation),
+    /// No keep-alive had to report the loss, so the loser is not a case.
+    NeverDue,
 }
 
-/// Returns the lost conflicts in a keep-alive response, or `None` unless the keep-alive succeeded.
-fn lost(operation: &Operation) -> Option<&[Conflict]> {
-    match operation {
+impl LeasedLoser<'_> {
+    /// Looks for the first keep-alive response that had to carry the notice, but did not.
+    fn check(&self) -> Notification {
+        let id = &self.record.id;
+        let mut outcome = Notification::NeverDue;
+        let mut is_acknowledged = false;
+
+        for call in self.keep_alives.iter().copied() {
+            // An acknowledgement may have arrived even if its keep-alive has no response.
+            let op = &self.timeline.ops[call];
+            if let Operation::KeepAlive { seen, .. } = op.operation {
+                is_acknowledged |= seen.contains(id);
+            }
+
+            // Only a successful response from a node that knew of the loss has to report it.
+            let (Some(notices), Some(node)) = (notices_in(op), op.node) else { continue };
+            let Some(since) = self.known_since(node, op, is_acknowledged) else { continue };
+
+            let is_reported = notices.iter().any(|notice| notice.id == *id);
+            if !is_reported && !is_acknowledged {
+                return Notification::Missing(self.violation(call, since));
+            }
+            outcome = Notification::Delivered;
+        }
+        outcome
+    }
+
+    /// Returns the time of the earliest evidence that the node of a keep-alive had the record, or
+    /// `None` if the node may not have had it.
+    fn known_since(
+        &self,
+        node: NodeId,
+        keep_alive: &ClientOp,
+        is_acknowledged: bool,
+    ) -> Option<u64> {
+        let mut times = Vec::new();
+        for sighting in self.sightings {
+            // After the acknowledgement, a keep-alive counts as a case only if a missing notice
+            // would have been detected. That requires evidence other than the notice itself.
+            if is_acknowledged && sighting.is_notice {
+                continue;
+            }
+            if self.must_have_reached(sighting, node, keep_alive) {
+                times.push(sighting.span.to);
+            }
+        }
+
+        // A watch starts from the current state, so it is possible that no watcher received the
+        // event. The disappearance of the grant is evidence too.
+        if let Some(dropped_at) = self.dropped_at
+            && self.is_replicated_everywhere(dropped_at, keep_alive)
+        {
+            times.push(dropped_at);
+        }
+        times.into_iter().min()
+    }
+
+    /// Returns whether a sighting proves that the node had the record when the keep-alive began.
+    fn must_have_reached(
+        &self,
+        sighting: &RecordSighting,
+        node: NodeId,
+        keep_alive: &ClientOp,
+    ) -> bool {
+        let seen_at = sighting.span.to;
+        if seen_at >= keep_alive.invoked {
+            return false;
+        }
+
+        // The process that revealed the record still has it.
+        let until_response = Span { from: sighting.span.from, to: keep_alive.span().to };
+        if sighting.node == node && !self.timeline.faults.stopped_within(node, until_response) {
+            return true;
+        }
+
+        // Any other process has the record only after the deadline for replication.
+        let kept_until = self.propagation.kept_until(sighting.node, seen_at);
+        let deadline = self.propagation.due(seen_at, kept_until, node, 0);
+        deadline.is_some_and(|deadline| deadline < keep_alive.invoked)
+            && self.propagation.is_calm(keep_alive.span(), &[node])
+    }
+
+    /// Returns whether a record that existed at this time had reached all nodes before the
+    /// keep-alive began, with no fault from then until the response.
+    fn is_replicated_everywhere(&self, existed_at: u64, keep_alive: &ClientOp) -> bool {
+        let timeline = self.timeline;
+        let deadline = timeline.stalls.after(existed_at, ns(timeline.run.bounds.confirmation));
+        deadline < keep_alive.invoked
+            && timeline.faults.steady(Span { from: existed_at, to: keep_alive.span().to })
+            && !timeline.faults.during(existed_at)
+    }
+
+    fn violation(&self, call: OpIndex, known_since: u64) -> Violation {
+        let op = &self.timeline.ops[call];
+        let (loser, _) = &self.record.loser;
+        let text = format!(
+            "{loser} had lost the name by {}, but {} did not report that in a keep-alive response \
+             at {}",
+            seconds(known_since),
+            op.server(),
+            seconds(op.invoked)
+        );
+        let violation = Violation::of_call(self.timeline, call, text, [self.grant.op]);
+        Violation { key: self.record.name.clone(), ..violation }
+    }
+}
+
+/// Returns the notices in a response, or `None` unless the operation is a successful keep-alive.
+fn notices_in<'t>(op: &ClientOp<'t>) -> Option<&'t [Conflict]> {
+    match op.operation {
         Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
             Some(lost)
         }
@@ -95,170 +238,139 @@ fn lost(operation: &Operation) -> Option<&[Conflict]> {
     }
 }
 
-/// Checks that one loser was notified. The outer `None` means that no keep-alive had to report the
-/// loss.
-fn check_loser(
-    timeline: &Timeline,
-    propagation: &Propagation,
-    record: &Conflict,
-    grant: &AckedGrant,
-    keep_alives: &[OpIndex],
-    had: &[RecordAt],
-) -> Option<Option<Violation>> {
-    let acknowledges = |call: &OpIndex| {
-        matches!(
-            timeline.ops[*call].operation,
-            Operation::KeepAlive { seen, .. } if seen.contains(&record.id)
-        )
-    };
-    let reports = |call: OpIndex| {
-        lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id))
-    };
-    let dropped_at = dropped_everywhere_at(timeline, grant);
-    let mut is_checked = false;
-    let mut is_acknowledged = false;
-    for call in keep_alives.iter().copied() {
-        is_acknowledged |= acknowledges(&call);
-        let op = &timeline.ops[call];
-        let (Some(is_reported), Some(node)) = (reports(call), op.node) else { continue };
-        // After the acknowledgement, a keep-alive counts as a case only if a missing notification
-        // would have been detected. That requires evidence other than the notification itself.
-        let knew = had.iter().filter(|had| !is_acknowledged || !had.is_notice).filter(
-            |RecordAt { node: other, by, .. }| {
-                let until_response = Span { from: by.from, to: op.span().to };
-                let is_same_process =
-                    *other == node && !timeline.faults.stopped_within(node, until_response);
-                let kept_until = propagation.kept_until(*other, by.to);
-                let is_due =
-                    propagation.due(by.to, kept_until, node, 0).is_some_and(|due| due < op.invoked)
-                        && propagation.is_calm(op.span(), &[node]);
-                by.to < op.invoked && (is_same_process || is_due)
-            },
-        );
-        // A watch starts from the current state, so it is possible that no watcher received the
-        // event.
-        let all_knew = dropped_at.filter(|at| {
-            timeline.stalls.after(*at, ns(timeline.run.bounds.confirmation)) < op.invoked
-                && timeline.faults.steady(Span { from: *at, to: op.span().to })
-                && !timeline.faults.during(*at)
-        });
-        let Some(since) = knew.map(|had| had.by.to).chain(all_knew).min() else { continue };
-        if !is_reported && !is_acknowledged {
-            let loser = &record.loser.0;
-            let since_text = seconds(since);
-            let at = seconds(op.invoked);
-            let text = format!(
-                "{loser} had lost the name by {since_text}, but {} did not report that in a \
-                 keep-alive response at {at}",
-                op.server()
-            );
-            return Some(Some(Violation {
-                key: record.name.clone(),
-                ..Violation::of_call(timeline, call, text, [grant.op])
-            }));
+fn keep_alives_by_lease<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<OpIndex>> {
+    let mut by_lease: HashMap<&str, Vec<OpIndex>> = HashMap::new();
+    for (call, op) in timeline.indexed_ops() {
+        if let Operation::KeepAlive { lease, .. } = op.operation {
+            by_lease.entry(lease).or_default().push(call);
         }
-        is_checked = true;
     }
-    is_checked.then_some(None)
+    by_lease
 }
 
-/// Returns which nodes sent a conflict event to a watcher and when, keyed by the loser's fencing
-/// token.
-fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt>> {
-    let mut had: HashMap<&str, Vec<RecordAt>> = HashMap::new();
+/// Collects the watch events and the notices in which a node revealed a conflict record.
+fn sightings_by_loser_token<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordSighting>> {
+    let mut by_token: HashMap<&str, Vec<RecordSighting>> = HashMap::new();
+
     for event in &timeline.run.events {
         let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
             continue;
         };
+        let Some(node) = event.node else { continue };
+
         // A slow watcher may read what a process sent before it was killed.
-        let Some(node) =
-            event.node.filter(|node| !timeline.faults.stopped_within(*node, Span::at(event.time)))
-        else {
+        let span = Span::at(event.time);
+        if timeline.faults.stopped_within(node, span) {
             continue;
-        };
+        }
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
-            had.entry(&change.token).or_default().push(RecordAt {
-                node,
-                by: Span::at(event.time),
-                is_notice: false,
-            });
+            let sighting = RecordSighting { node, span, is_notice: false };
+            by_token.entry(&change.token).or_default().push(sighting);
         }
     }
-    had
+
+    for op in &timeline.ops {
+        let (Some(notices), Some(node)) = (notices_in(op), op.node) else { continue };
+        for notice in notices {
+            let (_, token) = &notice.loser;
+            let sighting = RecordSighting { node, span: op.span(), is_notice: true };
+            by_token.entry(token).or_default().push(sighting);
+        }
+    }
+    by_token
 }
 
-/// Returns when all nodes had been observed after the losing grant was last shown.
+/// Returns the time by which every node had been seen without the grant, after the last view that
+/// showed it. A *view* is a snapshot of one node's local state.
 fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    let shows = |seen: &&ObservedView| {
+    let shows_grant = |seen: &&ObservedView| {
         seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token)
     };
-    let last = timeline.views[timeline.showing(grant.key)]
-        .iter()
-        .filter(shows)
-        .map(|seen| seen.at)
-        .max()?;
-    let mut looked_at = BTreeMap::new();
-    for seen in timeline.views_from(last) {
-        looked_at.entry(seen.node).or_insert(seen.at);
-        if looked_at.len() == timeline.run.header.nodes.len() {
-            return looked_at.into_values().max();
+    let views_of_name = &timeline.views[timeline.showing(grant.key)];
+    let last_shown = views_of_name.iter().filter(shows_grant).map(|seen| seen.at).max()?;
+
+    let mut next_view_by_node = BTreeMap::new();
+    for seen in timeline.views_from(last_shown) {
+        next_view_by_node.entry(seen.node).or_insert(seen.at);
+        if next_view_by_node.len() == timeline.run.header.nodes.len() {
+            return next_view_by_node.into_values().max();
         }
     }
     None
 }
 
-/// Describes the error in a notification to the lease, if there is one.
-fn find_error(
+/// Finds the notices that are false. A notice that is repeated to one lease is reported once.
+fn false_notices(timeline: &Timeline, records: &RecordsById) -> Vec<Violation> {
+    let mut by_lease_and_record = BTreeMap::new();
+    for (call, op) in timeline.indexed_ops() {
+        let Operation::KeepAlive { lease, .. } = op.operation else { continue };
+        for notice in notices_in(op).unwrap_or_default() {
+            let Some(text) = error_in_notice(timeline, lease, notice, records) else { continue };
+            let violation = Violation::of_call(timeline, call, text, []);
+            let violation = Violation { key: notice.name.clone(), ..violation };
+            by_lease_and_record.entry((lease, &notice.id)).or_insert(violation);
+        }
+    }
+    by_lease_and_record.into_values().collect()
+}
+
+/// Describes what is false in a notice that was sent to the lease, if anything is.
+fn error_in_notice(
     timeline: &Timeline,
     lease: &str,
     notice: &Conflict,
-    records: &BTreeMap<&str, &Conflict>,
+    records: &RecordsById,
 ) -> Option<String> {
-    let name = &notice.name;
-    let (loser, token) = &notice.loser;
-    let acked = timeline
-        .names
-        .of(name)
-        .iter()
-        .filter(|grant| grant.token == token)
-        .map(|grant| (grant.owner, grant.lease));
-    let indeterminate = timeline.names.indeterminate(name).map(|grant| (grant.owner, grant.lease));
-    if !acked
-        .chain(indeterminate)
-        .any(|(owner, bound_to)| owner == loser && bound_to == Some(lease))
-    {
+    let (loser, loser_token) = &notice.loser;
+    let (winner, winner_token) = &notice.winner;
+
+    // The losing grant must be attached to this lease.
+    let mut losing = requests_for(timeline, &notice.name, loser, loser_token);
+    if !losing.any(|request| request.operation.lease() == Some(lease)) {
         return Some(format!(
-            "lease {lease} was notified that {loser} (token {token}) had lost, but that grant is \
-             not attached to the lease"
+            "lease {lease} was notified that {loser} (token {loser_token}) had lost, but that \
+             grant is not attached to the lease"
         ));
     }
-    // If two records are written concurrently, the earlier one is kept, and it may name a different
-    // winner.
-    let differs = records
-        .get(notice.id.as_str())
-        .is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
-    let is_competitor = |owner: &str| owner == notice.winner.0 && owner != loser;
-    let acked = timeline
-        .names
-        .of(name)
-        .iter()
-        .any(|grant| is_competitor(grant.owner) && grant.token == notice.winner.1);
-    let is_asked =
-        acked || timeline.names.indeterminate(name).any(|grant| is_competitor(grant.owner));
-    match (differs, is_asked) {
-        (true, _) => Some(format!(
+
+    // The notice must match the servers' record, except for the winner. If two records are written
+    // concurrently, the earlier one is kept, and it may name a different winner.
+    if let Some(record) = records.get(notice.id.as_str())
+        && (record.name != notice.name || record.loser != notice.loser)
+    {
+        return Some(format!(
             "record {} reached lease {lease} with a different loser from the one that the servers \
              recorded",
             notice.id
-        )),
-        (_, false) => Some(format!(
-            "{loser} was told that it lost to {}, who had no such grant",
-            notice.winner.0
-        )),
-        _ => None,
+        ));
     }
+
+    // The winner must be another owner who asked for the name.
+    let mut winning = requests_for(timeline, &notice.name, winner, winner_token);
+    if winner == loser || winning.next().is_none() {
+        return Some(format!("{loser} was told that it lost to {winner}, who had no such grant"));
+    }
+    None
 }
 
+/// Returns the requests that may have granted the name to this owner with this fencing token. A
+/// request without a response may have received any fencing token.
+fn requests_for<'t>(
+    timeline: &'t Timeline,
+    name: &str,
+    owner: &str,
+    token: &str,
+) -> impl Iterator<Item = &'t ClientOp<'t>> {
+    let acked = timeline.names.of(name).iter();
+    let acked = acked.filter(move |grant| grant.owner == owner && grant.token == token);
+    let unacked = timeline.names.indeterminate(name).filter(move |request| request.owner == owner);
+
+    let calls = acked.map(|grant| grant.op).chain(unacked.map(|request| request.call));
+    calls.map(|call| &timeline.ops[call])
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use super::*;

@@ -1,4 +1,18 @@
-//! A connected majority of nodes keeps acknowledging writes, with or without a fault.
+//! A connected majority of servers keeps acknowledging writes, with or without a fault.
+//!
+//! The check divides the run into *steady periods*, in which no fault began or ended. In a period
+//! with a majority, a server is *stuck* if its requests keep failing for longer than the time
+//! limit. A period is a violation if more than half of the majority's servers that received
+//! requests were stuck. With a limit of 2.5 s for an election, this history is a violation:
+//!
+//! ```text
+//! 5.0 s          a partition separates the leader, server 1, from servers 2 and 3
+//! 5.1 to 9.0 s   every write that is sent to server 2 or 3 fails
+//! ```
+//!
+//! A correct system is not accused, because a period is left out unless its faults are certain, and
+//! stalls of the test machine extend the limit. Silence alone is never a violation: a request must
+//! have been sent after the limit, and have failed within the period.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,63 +47,81 @@ pub const GUARANTEE: Guarantee = Guarantee {
 const CALLS_SHOWN: usize = 5;
 
 /// A request, and its index in the timeline.
-type NumberedCall<'t> = (OpIndex, &'t ClientOp<'t>);
+#[derive(Clone, Copy)]
+struct NumberedCall<'t> {
+    index: OpIndex,
+    op: &'t ClientOp<'t>,
+}
+
+/// The behaviour of the majority in one steady period.
+enum MajorityProgress {
+    Served,
+    Stuck(Violation),
+    /// No write succeeded, but the failures do not prove an outage either.
+    Unknown,
+}
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
-    let mut faults = 0;
-    let mut faults_checked = 0;
     let mut covered = Vec::new();
-    for (span, state) in connectivity::steady_periods(timeline) {
-        let limit = limit(timeline, span, &state);
+    let mut fault_periods = 0;
+    let mut fault_periods_checked = 0;
+
+    for (period, state) in connectivity::steady_periods(timeline) {
+        // Progress is due only if a majority certainly exists for longer than the limit.
+        let limit_ns = time_limit_ns(timeline, period, &state);
         let is_certain = state.faults.iter().all(|fault| fault.state == FaultState::Installed);
-        if !state.has_majority() || !is_certain || span.len() <= limit {
+        if !state.has_majority() || !is_certain || period.len() <= limit_ns {
             continue;
         }
 
-        let by_server = requests_by_server(timeline, span, &state);
-        let failures = by_server.iter().filter_map(|calls| stuck(timeline, calls, span, limit));
-        let failures: Vec<_> = failures.collect();
-        let violation = (failures.len() * 2 > by_server.len())
-            .then(|| violation(timeline, &state, &failures, limit));
-        let has_acked = |(_, op): &NumberedCall| op.writes() && op.acked().is_some();
-        let is_checked = violation.is_some() || by_server.iter().flatten().any(has_acked);
-        if is_checked {
-            result.add(violation);
-            covered.push(span);
+        let has_fault = !state.faults.is_empty();
+        fault_periods += usize::from(has_fault);
+        match progress(timeline, period, &state, limit_ns) {
+            MajorityProgress::Served => result.add(None),
+            MajorityProgress::Stuck(violation) => result.add(Some(violation)),
+            MajorityProgress::Unknown => continue,
         }
-        faults += usize::from(!state.faults.is_empty());
-        faults_checked += usize::from(!state.faults.is_empty() && is_checked);
+        fault_periods_checked += usize::from(has_fault);
+        covered.push(period);
     }
+
     result.skipped = spans::complement(&covered);
     result.skipped.extend(timeline.stalls.all());
 
-    let election = format!("{:.1} s", ms(ns(timeline.run.bounds.election)) / 1e3);
-    if faults == 0 {
+    // If the run had a suitable fault, progress at other times is not enough to pass.
+    let election = format_limit(ns(timeline.run.bounds.election));
+    if fault_periods == 0 {
         result.untested_reason = Some(format!(
             "no fault left a majority for more than {election} before the next change"
         ));
-    } else if faults_checked == 0 {
+    } else if fault_periods_checked == 0 {
         result.doubt = Some(format!(
             "no write succeeded during a fault, and none failed after {election} without a stall"
         ));
     }
-    result.note = (result.cases > 0).then(|| format!("{faults_checked} of them during a fault"));
+
+    if result.cases > 0 {
+        result.note = Some(format!("{fault_periods_checked} of them during a fault"));
+    }
     result
 }
 
-/// Returns how long a majority may go without acknowledging a write in a period, in nanoseconds.
-fn limit(timeline: &Timeline, period: Span, state: &Connectivity) -> u64 {
+/// Returns how long a majority may go without acknowledging a write in a period.
+fn time_limit_ns(timeline: &Timeline, period: Span, state: &Connectivity) -> u64 {
     let bounds = timeline.run.bounds;
-    ns(if follows_new_fault(timeline, period, state) {
-        bounds.election
-    } else if timeline.run.capabilities.registers {
-        // A simple Raft repairs its followers' logs slowly, and the run waits for that.
-        RECOVERY_TIMEOUT
-    } else {
-        // After a fault, servers also have to connect again.
-        bounds.election.max(bounds.convergence)
-    })
+    if follows_new_fault(timeline, period, state) {
+        return ns(bounds.election);
+    }
+
+    // The registers of Maelstrom's `lin-kv` workload are typically served by a simple Raft, which
+    // repairs its followers' logs slowly. The run waits for that.
+    if timeline.run.capabilities.registers {
+        return ns(RECOVERY_TIMEOUT);
+    }
+
+    // After a fault, servers also have to connect again.
+    ns(bounds.election.max(bounds.convergence))
 }
 
 /// Returns whether the last change that the majority could notice was the beginning of a fault.
@@ -107,23 +139,50 @@ fn follows_new_fault(timeline: &Timeline, period: Span, state: &Connectivity) ->
     !ends.any(|end| end.from <= period.from && end.to > last_beginning)
 }
 
-/// Returns the requests that each server of the majority completed within the span, in the order of
-/// their invocations. If only the leader serves, all servers count as one.
+/// Judges one steady period in which a majority was connected.
+fn progress(
+    timeline: &Timeline,
+    period: Span,
+    state: &Connectivity,
+    limit_ns: u64,
+) -> MajorityProgress {
+    let by_server = requests_by_server(timeline, period, state);
+
+    let mut stuck_servers = 0;
+    let mut failed = Vec::new();
+    for calls in &by_server {
+        if let Some(outage) = server_outage(timeline, calls, period, limit_ns) {
+            stuck_servers += 1;
+            failed.extend(outage);
+        }
+    }
+    if stuck_servers * 2 > by_server.len() {
+        return MajorityProgress::Stuck(violation(timeline, state, failed, limit_ns));
+    }
+
+    let mut calls = by_server.iter().flatten();
+    if calls.any(|call| call.op.writes() && call.op.acked().is_some()) {
+        MajorityProgress::Served
+    } else {
+        MajorityProgress::Unknown
+    }
+}
+
+/// Returns the requests that each server of the majority completed within the period, in the order
+/// of their invocations. If only the leader serves, all servers count as one.
 fn requests_by_server<'t>(
     timeline: &'t Timeline,
-    span: Span,
+    period: Span,
     state: &Connectivity,
 ) -> Vec<Vec<NumberedCall<'t>>> {
-    let first = timeline.ops.partition_point(|op| op.invoked < span.from);
-    let during = (first..)
-        .map(OpIndex)
-        .zip(&timeline.ops[first..])
-        .take_while(|(_, op)| op.invoked <= span.to);
+    let first = timeline.ops.partition_point(|op| op.invoked < period.from);
+    let from_first = (first..).map(OpIndex).zip(&timeline.ops[first..]);
+
     let mut by_server = BTreeMap::<Option<NodeId>, Vec<NumberedCall>>::new();
-    for (call, op) in during {
-        if op.span().to <= span.to && is_for_majority(timeline, op, state) {
+    for (index, op) in from_first.take_while(|(_, op)| op.invoked <= period.to) {
+        if op.span().to <= period.to && is_for_majority(timeline, op, state) {
             let server = if timeline.run.guarantees.leader_only { None } else { op.node };
-            by_server.entry(server).or_default().push((call, op));
+            by_server.entry(server).or_default().push(NumberedCall { index, op });
         }
     }
     by_server.into_values().collect()
@@ -131,68 +190,98 @@ fn requests_by_server<'t>(
 
 /// Returns whether a request shows how well the majority served its clients.
 fn is_for_majority(timeline: &Timeline, op: &ClientOp, state: &Connectivity) -> bool {
+    // The history records with each request on which side of the faults its server was.
     if state.returned.is_empty() {
         let has_majority = matches!(op.side, Some(Side::Majority | Side::Whole));
         return has_majority && availability::counts(timeline, op);
     }
 
-    // The recorded side still counts the servers that have returned as stopped.
+    // During a restart, the recorded side still counts the servers that have returned as stopped.
     let has_majority =
         op.node.is_some_and(|node| state.is_up(node) && state.reaches_majority(node));
     has_majority && op.cause != Some(FailureCause::ResponseDropped)
 }
 
-/// Returns the failed requests that show that a server was stuck for longer than the limit. Either
-/// all its writes failed, or all its requests, which also covers the final reads.
-fn stuck<'t>(
+/// Returns the failed requests that show that one server was stuck, if it was.
+fn server_outage<'t>(
     timeline: &Timeline,
     calls: &[NumberedCall<'t>],
-    span: Span,
-    limit: u64,
+    period: Span,
+    limit_ns: u64,
 ) -> Option<Vec<NumberedCall<'t>>> {
-    // A node may reject a `cas` without replicating anything, so that does not prove progress.
-    let is_write = |op: &ClientOp| {
-        let is_local = timeline.run.guarantees.leader_only && op.acked().is_some() && !op.changes();
-        op.writes() && !is_local
-    };
-    let writes: Vec<_> = calls.iter().copied().filter(|(_, op)| is_write(op)).collect();
-    [&writes[..], calls].into_iter().find_map(|calls| {
-        let mut series = calls.split(|(_, op)| op.acked().is_some()).enumerate();
-        series.find_map(|(nth, failed)| {
-            let since = if nth == 0 { span.from } else { failed.first()?.1.invoked };
-            (failed.last()?.1.invoked >= timeline.stalls.after(since, limit))
-                .then(|| failed.to_vec())
-        })
-    })
+    // Look at the writes alone first, because successful reads do not excuse failing writes.
+    let writes: Vec<NumberedCall> =
+        calls.iter().copied().filter(|call| tests_replication(timeline, call.op)).collect();
+    if let Some(failed) = long_failure_series(timeline, &writes, period, limit_ns) {
+        return Some(failed);
+    }
+
+    // A series of failed requests of any kind also covers the final reads of a run.
+    long_failure_series(timeline, calls, period, limit_ns)
 }
 
+/// Returns whether a request is a write whose outcome shows if replication works.
+fn tests_replication(timeline: &Timeline, op: &ClientOp) -> bool {
+    // A node may reject a `cas` without replicating anything, so that does not prove progress.
+    let is_local = timeline.run.guarantees.leader_only && op.acked().is_some() && !op.changes();
+    op.writes() && !is_local
+}
+
+/// Finds the first series of consecutive failures that lasted for the whole limit.
+fn long_failure_series<'t>(
+    timeline: &Timeline,
+    calls: &[NumberedCall<'t>],
+    period: Span,
+    limit_ns: u64,
+) -> Option<Vec<NumberedCall<'t>>> {
+    let between_successes = calls.split(|call| call.op.acked().is_some());
+    for (successes_before, failed) in between_successes.enumerate() {
+        let (Some(first), Some(last)) = (failed.first(), failed.last()) else { continue };
+
+        // If nothing has succeeded yet, the limit counts from the beginning of the period.
+        let since = if successes_before == 0 { period.from } else { first.op.invoked };
+        if last.op.invoked >= timeline.stalls.after(since, limit_ns) {
+            return Some(failed.to_vec());
+        }
+    }
+    None
+}
+
+/// Describes an outage, given the failed requests of all stuck servers.
 fn violation(
     timeline: &Timeline,
     state: &Connectivity,
-    failures: &[Vec<NumberedCall>],
-    limit: u64,
+    mut failed: Vec<NumberedCall>,
+    limit_ns: u64,
 ) -> Violation {
-    let mut failed = failures.concat();
-    failed.sort_unstable_by_key(|(call, _)| *call);
-    let from = failed.iter().map(|(_, op)| op.invoked).min().unwrap_or(0);
-    let to = failed.iter().map(|(_, op)| op.span().to).max().unwrap_or(timeline.run_end());
+    let from = failed.iter().map(|call| call.op.invoked).min().unwrap_or(0);
+    let to = failed.iter().map(|call| call.op.span().to).max().unwrap_or(timeline.run_end());
     let when = match state.faults.last() {
         Some(fault) => format!("during {}", fault.kind),
         None => "while no fault was active".to_owned(),
     };
     let text = format!(
-        "{when}, the majority made no progress for more than {:.1} s: {} failed from {} to {}",
-        ms(limit) / 1e3,
+        "{when}, the majority made no progress for more than {}: {} failed from {} to {}",
+        format_limit(limit_ns),
         plural(failed.len(), "request"),
         seconds(from),
         seconds(to)
     );
+
     // The first requests show when the outage began, and the last one how long it lasted.
+    failed.sort_unstable_by_key(|call| call.index);
     let cited = failed.iter().take(CALLS_SHOWN - 1).chain(failed.last());
-    let cited: BTreeSet<OpIndex> = cited.map(|(call, _)| *call).collect();
+    let cited: BTreeSet<OpIndex> = cited.map(|call| call.index).collect();
     Violation::new("", text, Span { from, to }, cited)
 }
 
+/// Formats a time limit in seconds, such as "2.5 s".
+fn format_limit(limit_ns: u64) -> String {
+    format!("{:.1} s", ms(limit_ns) / 1e3)
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;
@@ -201,10 +290,12 @@ pub mod tests {
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::shared::history::{EventKind, Side};
 
+    /// Chooses a fault, and returns the period in which it was definitely active.
     fn in_force(real: &Timeline, edit: &mut Edit) -> Option<Span> {
         edit.pick(real.faults.all.iter().filter_map(|fault| fault.in_force(real.run_end())))
     }
 
+    /// Lets every request fail that was sent to the majority within the span.
     fn remove_majority_responses(
         real: &Timeline,
         edit: &mut Edit,

@@ -1,8 +1,21 @@
 //! A lease and its entries last for the TTL, counted from when the last request that proved the
 //! lease alive was *sent* (protocol C5, A2).
 //!
-//! An early expiry can show up in a response, a watch event, a node's view, or a grant to a
-//! competing client.
+//! The holder of a lock relies on this to know that nobody else has the lock. With a TTL of two
+//! seconds, this history is a violation:
+//!
+//! ```text
+//! 1.0 s   alice, who holds job-1 under her lease, sends a keep-alive that succeeds
+//! 2.5 s   bob is granted job-1, although the lease had to last until 3.0 s
+//! ```
+//!
+//! The check collects every *sighting* of a lease: a response, a watch event or a view (a snapshot
+//! of one node's state) that shows whether the lease or one of its entries exists. No sighting may
+//! show an expiry while [`UsedLease::must_live`] says that the lease has to be alive.
+//!
+//! A correct system is not accused, because a server restarts the TTL only after the keep-alive was
+//! sent, and a sighting counts only if it was over before the TTL. A sighting is also left out if a
+//! revocation, a deletion or a lost conflict may explain it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,6 +23,7 @@ use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
+use crate::analysis::grants::AckedGrant;
 use crate::analysis::horizons::{Horizons, is_calm};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease, says_alive};
 use crate::analysis::ops::{ClientOp, OpIndex};
@@ -31,191 +45,251 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// An observation of whether a lease, or one of its entries, exists.
-struct Look<'t> {
+/// Evidence of whether a lease, or one of its entries, exists.
+struct LeaseSighting<'t> {
+    /// The name, group or lease under which a violation is reported.
     key: &'t str,
     span: Span,
-    /// `None` if the observation applies to all nodes.
+    /// The node whose state was seen, or `None` if the sighting applies to all nodes.
     node: Option<NodeId>,
+    /// The operation whose response is the sighting, or `None` for a watch event or a view.
     call: Option<OpIndex>,
-    /// The operation that made the entry.
+    /// The operation that created the entry.
     granted_by: Option<OpIndex>,
     /// A clause that describes the evidence of expiry, or `None` if nothing had expired.
-    end: Option<String>,
+    expiry: Option<String>,
 }
+
+/// The acknowledged operations about each name and group, in the order of their invocations.
+type AckedByKey<'t> = HashMap<ObjectKey<'t>, Vec<OpIndex>>;
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
-    let mut by_key: HashMap<ObjectKey, Vec<OpIndex>> = HashMap::new();
+    let mut acked_by_key = AckedByKey::new();
     for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.acked().is_some()) {
-        by_key.entry(op.key()).or_default().push(call);
+        acked_by_key.entry(op.key()).or_default().push(call);
     }
+
     let mut result = GuaranteeResult::default();
     for lease in leased::all(timeline).values() {
-        let mut looks: Vec<Look> = responses(lease).chain(events(lease)).collect();
-        for leased in &lease.grants {
-            let of_entry = views(timeline, &horizons, leased).into_iter().chain(reads(
-                timeline,
-                &by_key[&leased.key()],
-                leased,
-            ));
-            looks.extend(of_entry.filter(|look| look.span.to < leased.given_up));
-        }
-        looks.sort_by_key(|look| look.span.to);
         let mut is_case = false;
-        let mut found = BTreeMap::new();
-        for look in looks.iter().filter(|look| !lease.may_be_revoked(look.span.to, look.call)) {
-            let Some(proof) = lease.must_live(look.node, look.span) else { continue };
+        let mut first_violation_by_key = BTreeMap::new();
+
+        for sighting in sightings(timeline, &horizons, &acked_by_key, lease) {
+            if lease.may_be_revoked(sighting.span.to, sighting.call) {
+                continue;
+            }
+
+            // The proof is the creation or keep-alive whose TTL was still running. A lease that was
+            // never seen within a TTL could not have been caught expiring, and is not a case.
+            let Some(proof) = lease.must_live(sighting.node, sighting.span) else { continue };
             is_case = true;
-            if let Some(end) = &look.end {
-                found
-                    .entry(look.key)
-                    .or_insert_with(|| violation(timeline, lease, look, end, proof));
+
+            if let Some(expiry) = &sighting.expiry {
+                first_violation_by_key
+                    .entry(sighting.key)
+                    .or_insert_with(|| violation(timeline, lease, &sighting, expiry, proof));
             }
         }
+
         result.cases += usize::from(is_case);
-        result.violations.extend(found.into_values());
+        result.violations.extend(first_violation_by_key.into_values());
     }
     result
 }
 
-fn violation(
+/// Returns all sightings of a lease and of its entries, in the order in which they ended.
+fn sightings<'t>(
     timeline: &Timeline,
-    lease: &UsedLease,
-    look: &Look,
-    end: &str,
-    proof: OpIndex,
-) -> Violation {
-    let span = Span { from: timeline.ops[proof].invoked, to: look.span.to };
-    let at = seconds(span.to);
-    let id = lease.id;
-    let ttl = ms(lease.history.ttl_ns);
-    let passed = ms(span.len());
-    let text = format!(
-        "{end} at {at}, only {passed:.0} ms after lease {id} was given a TTL of {ttl:.0} ms"
-    );
-    let calls = look.granted_by.into_iter().chain([proof]).chain(look.call);
-    Violation { culprit: look.call, ..Violation::new(look.key, text, span, calls) }
+    horizons: &Horizons,
+    acked_by_key: &AckedByKey<'t>,
+    lease: &UsedLease<'t>,
+) -> Vec<LeaseSighting<'t>> {
+    let mut sightings = in_lease_responses(lease);
+    sightings.extend(in_watch_events(lease));
+
+    for leased in &lease.grants {
+        let mut of_entry = in_views(timeline, horizons, leased);
+        of_entry.extend(in_entry_responses(timeline, &acked_by_key[&leased.key()], leased));
+
+        // Once a client may have deleted the entry, its absence says nothing about the lease.
+        of_entry.retain(|sighting| sighting.span.to < leased.given_up);
+        sightings.extend(of_entry);
+    }
+
+    sightings.sort_by_key(|sighting| sighting.span.to);
+    sightings
 }
 
-fn describe_response(op: &ClientOp) -> String {
-    format!("{} responded “{}”", op.server(), op.describe())
-}
+/// Returns the responses that say whether the lease itself is alive.
+fn in_lease_responses<'t>(lease: &UsedLease<'t>) -> Vec<LeaseSighting<'t>> {
+    let mut sightings = Vec::new();
+    for (call, op) in &lease.calls {
+        let Some(is_alive) = says_alive(op) else { continue };
 
-/// Returns the responses that reveal whether the lease is alive.
-fn responses<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
-    lease.calls.iter().filter_map(|(call, op)| {
-        let end = (!says_alive(op)?).then(|| describe_response(op));
         // Unlike "unknown lease", these responses claim that the lease is gone on all nodes.
         let is_final = matches!(
             op.operation,
             Operation::KeepAlive { result: Some(KeepAliveResult::Ended), .. }
                 | Operation::Revoke { result: Some(EndResult::Before), .. }
         );
-        let node = if is_final { None } else { op.node };
-        Some(Look {
+        sightings.push(LeaseSighting {
             key: lease.key_of(op),
             span: op.span(),
-            node,
+            node: if is_final { None } else { op.node },
             call: Some(*call),
             granted_by: None,
-            end,
-        })
-    })
+            expiry: if is_alive { None } else { Some(describe_response(op)) },
+        });
+    }
+    sightings
 }
 
-fn events<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
-    lease.expiries.iter().map(|(event, change)| {
+/// Returns the watch events that report the expiry of one of the lease's entries.
+fn in_watch_events<'t>(lease: &UsedLease<'t>) -> Vec<LeaseSighting<'t>> {
+    let mut sightings = Vec::new();
+    for (event, change) in &lease.expiries {
         let key = key_of(change);
-        let end = Some(format!(
-            "server {} sent an expiry event to a watcher",
-            event.node.unwrap_or_default()
-        ));
-        let granted_by = lease
-            .grants
-            .iter()
-            .find(|leased| leased.grant.key == key)
-            .map(|leased| leased.grant.op);
-        Look { key, span: Span::at(event.time), node: event.node, call: None, granted_by, end }
-    })
+        let expired = lease.grants.iter().find(|leased| leased.grant.key == key);
+        let server = event.node.unwrap_or_default();
+        sightings.push(LeaseSighting {
+            key,
+            span: Span::at(event.time),
+            node: event.node,
+            call: None,
+            granted_by: expired.map(|leased| leased.grant.op),
+            expiry: Some(format!("server {server} sent an expiry event to a watcher")),
+        });
+    }
+    sightings
 }
 
-/// Returns each node's last view with the entry, and the one after it.
-fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
+/// Returns each node's last view with the entry, and its first view without the entry.
+fn in_views<'t>(
+    timeline: &Timeline,
+    horizons: &Horizons,
+    leased: &LeasedGrant<'t>,
+) -> Vec<LeaseSighting<'t>> {
     let grant = leased.grant;
-    // Without consensus, a fault or a race can admit a competing grant, which may win the name.
-    let may_lose = |until: u64| {
-        let race = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
-        let competitors = timeline
-            .names
-            .of(grant.key)
-            .iter()
-            .filter(|competitor| competitor.owner != grant.owner);
-        let indeterminate =
-            timeline.names.indeterminate(grant.key).map(|competitor| competitor.span.from);
-        let mut asked = competitors
-            .filter(|competitor| competitor.acked >= race)
-            .map(|competitor| competitor.invoked)
-            .chain(indeterminate);
-        asked.any(|invoked| invoked < until) || !is_calm(timeline, Span { from: race, to: until })
-    };
-    let mut looks = Vec::new();
-    for [with, next] in leased.last_seen(timeline, horizons) {
-        let end = format!("server {} no longer showed {}", next.node, grant.owner);
-        for (seen, end) in [(with, None), (next, Some(end))] {
-            if timeline.one_order() || leased.of_group || !may_lose(seen.at) {
-                let span = Span { from: seen.from, to: seen.at };
-                looks.push(Look {
-                    key: grant.key,
-                    span,
-                    node: Some(seen.node),
-                    call: None,
-                    granted_by: Some(grant.op),
-                    end,
-                });
+    let mut sightings = Vec::new();
+    for [with, without] in leased.last_seen(timeline, horizons) {
+        let vanished = format!("server {} no longer showed {}", without.node, grant.owner);
+        for (seen, expiry) in [(with, None), (without, Some(vanished))] {
+            if may_have_lost_conflict(timeline, leased, seen.at) {
+                continue;
             }
+            sightings.push(LeaseSighting {
+                key: grant.key,
+                span: Span { from: seen.from, to: seen.at },
+                node: Some(seen.node),
+                call: None,
+                granted_by: Some(grant.op),
+                expiry,
+            });
         }
     }
-    looks
+    sightings
 }
 
-/// Returns the responses about the entry's key that have to show the latest state.
-fn reads<'t>(timeline: &Timeline, calls: &[OpIndex], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
+/// Returns whether a competing grant may have won the name by the time `until`. Without consensus,
+/// a race or a fault can admit such a grant.
+fn may_have_lost_conflict(timeline: &Timeline, leased: &LeasedGrant, until: u64) -> bool {
+    if timeline.one_order() || leased.of_group {
+        return false;
+    }
+
+    // A competing grant from shortly before may not have reached the granting node yet.
+    let grant = leased.grant;
+    let race_from = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
+    let has_competitor = timeline.names.of(grant.key).iter().any(|other| {
+        other.owner != grant.owner && other.acked >= race_from && other.invoked < until
+    });
+
+    // A registration without a response may take effect at any later time.
+    let mut unacked = timeline.names.indeterminate(grant.key);
+    has_competitor
+        || unacked.any(|request| request.span.from < until)
+        || !is_calm(timeline, Span { from: race_from, to: until })
+}
+
+/// Returns the responses among `calls` that say whether the entry still exists.
+fn in_entry_responses<'t>(
+    timeline: &Timeline,
+    calls: &[OpIndex],
+    leased: &LeasedGrant<'t>,
+) -> Vec<LeaseSighting<'t>> {
     let grant = leased.grant;
     let guarantees = timeline.run.guarantees;
-    let later = calls
-        .iter()
-        .map(|call| (*call, &timeline.ops[*call]))
-        .filter(|(_, op)| op.invoked > grant.acked);
-    let ordered = later.filter(|(_, op)| {
-        if op.operation.is_read() { guarantees.linearizable } else { guarantees.one_order }
-    });
-    let looks = ordered.filter_map(|(call, op)| {
-        let is_there = match op.operation {
-            Operation::Whereis { result: Some(found), .. } => {
-                found.token.as_deref() == Some(grant.token)
-            }
-            Operation::Members { result: Some(found), .. } => found.members.contains(grant.owner),
-            Operation::Register { result: Some(result), .. } => result.token()? == grant.token,
-            Operation::Renew { token, result: Some(result), .. } if token == grant.token => {
-                *result != RegisterResult::Stale
-            }
-            _ => return None,
+    let mut sightings = Vec::new();
+
+    for call in calls.iter().copied() {
+        // A response has to include the grant only if it is linearizable, and was requested later.
+        let op = &timeline.ops[call];
+        let is_linearizable =
+            if op.operation.is_read() { guarantees.linearizable } else { guarantees.one_order };
+        if !is_linearizable || op.invoked <= grant.acked {
+            continue;
+        }
+
+        let expiry = match shows_grant(op, grant) {
+            Some(true) => None,
+            Some(false) => Some(format!("{} was gone when {}", grant.owner, describe_response(op))),
+            None => continue,
         };
-        let end =
-            (!is_there).then(|| format!("{} was gone when {}", grant.owner, describe_response(op)));
-        Some(Look {
+        sightings.push(LeaseSighting {
             key: grant.key,
             span: op.span(),
             node: None,
             call: Some(call),
             granted_by: Some(grant.op),
-            end,
-        })
-    });
-    looks.collect()
+            expiry,
+        });
+    }
+    sightings
 }
 
+/// Returns whether a response about the grant's key shows the grant, or `None` if it does not say.
+fn shows_grant(op: &ClientOp, grant: &AckedGrant) -> Option<bool> {
+    match op.operation {
+        Operation::Whereis { result: Some(found), .. } => {
+            Some(found.token.as_deref() == Some(grant.token))
+        }
+        Operation::Members { result: Some(found), .. } => Some(found.members.contains(grant.owner)),
+        Operation::Register { result: Some(result), .. } => Some(result.token()? == grant.token),
+        Operation::Renew { token, result: Some(result), .. } if token == grant.token => {
+            Some(*result != RegisterResult::Stale)
+        }
+        _ => None,
+    }
+}
+
+fn describe_response(op: &ClientOp) -> String {
+    format!("{} responded “{}”", op.server(), op.describe())
+}
+
+/// Describes an expiry that was seen before the TTL of the operation `proof` had run out.
+fn violation(
+    timeline: &Timeline,
+    lease: &UsedLease,
+    sighting: &LeaseSighting,
+    expiry: &str,
+    proof: OpIndex,
+) -> Violation {
+    let span = Span { from: timeline.ops[proof].invoked, to: sighting.span.to };
+    let at = seconds(span.to);
+    let id = lease.id;
+    let ttl = ms(lease.history.ttl_ns);
+    let passed = ms(span.len());
+    let text = format!(
+        "{expiry} at {at}, only {passed:.0} ms after lease {id} was given a TTL of {ttl:.0} ms"
+    );
+
+    let calls = sighting.granted_by.into_iter().chain([proof]).chain(sighting.call);
+    Violation { culprit: sighting.call, ..Violation::new(sighting.key, text, span, calls) }
+}
+
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;
@@ -248,6 +322,7 @@ pub mod tests {
         })
     }
 
+    /// Chooses one of [`all_expired`].
     pub fn ran_out<'a>(real: &'a Timeline, edit: &mut Edit, of_group: bool) -> Option<Leased<'a>> {
         edit.pick(all_expired(real, of_group))
     }
@@ -256,6 +331,7 @@ pub mod tests {
         Operation::KeepAlive { lease: lease.into(), seen: Vec::new(), result: Some(result) }
     }
 
+    /// Returns a join under the lease, whose response says "no lease" if `no_lease` is set.
     pub fn join(lease: &str, no_lease: bool) -> Operation {
         let result =
             Some(JoinResult { token: "0".into(), new: !no_lease, no_lease, revision: None });
@@ -285,7 +361,7 @@ pub mod tests {
     }
 
     /// Chooses a grant just after its acknowledgement, while the lease's initial TTL is still
-    /// running at its node.
+    /// running at its node. Returns the grant, its lease and that time.
     fn young<'a>(
         real: &'a Timeline,
         edit: &mut Edit,
@@ -298,12 +374,21 @@ pub mod tests {
         Some((grant, grant.lease?, grant.acked + MS))
     }
 
+    /// The node that responds, relative to the node that made the grant.
+    #[derive(PartialEq)]
+    enum Responder {
+        Home,
+        Other,
+    }
+
+    /// Adds a keep-alive with this result, while the lease must still be alive.
     fn respond(
         real: &Timeline,
         edit: &mut Edit,
         result: KeepAliveResult,
-        is_home: bool,
+        responder: Responder,
     ) -> Option<String> {
+        let is_home = responder == Responder::Home;
         let (grant, lease, at) = young(real, edit)?;
         let node =
             real.run.header.nodes.iter().find(|node| (grant.node == Some(**node)) == is_home)?;
@@ -311,6 +396,7 @@ pub mod tests {
         Some(lease.into())
     }
 
+    /// Adds a watch event in which the grant's node reports that the grant has expired.
     fn expiry_event(edit: &mut Edit, grant: &AckedGrant, at: u64) -> Option<String> {
         let key = grant.key.into();
         let lease = grant.lease.map(Into::into);
@@ -357,15 +443,15 @@ pub mod tests {
         Mutation::detected(
             "cp,ap",
             "any node says that a live lease has been deleted",
-            |real, edit| respond(real, edit, KeepAliveResult::Ended, false),
+            |real, edit| respond(real, edit, KeepAliveResult::Ended, Responder::Other),
         ),
         Mutation::detected(
             "cp,ap",
             "a node does not know the lease that it has created",
-            |real, edit| respond(real, edit, KeepAliveResult::Unknown, true),
+            |real, edit| respond(real, edit, KeepAliveResult::Unknown, Responder::Home),
         ),
         Mutation::detected("cp", "another node does not know a new lease", |real, edit| {
-            respond(real, edit, KeepAliveResult::Unknown, false)
+            respond(real, edit, KeepAliveResult::Unknown, Responder::Other)
         }),
         Mutation::detected("cp,ap", "a join under a live lease is rejected", |real, edit| {
             let (grant, lease, at) = young(real, edit)?;
