@@ -1,10 +1,17 @@
-//! A watcher that applies its events has the same state as its node, in both modes and throughout
+//! A watcher that applies its events has the same state as its server, in both modes and throughout
 //! the run.
 //!
-//! Each view of a node is compared with the watchers connected to that node. Events take time to
-//! arrive, so each entry in the view must match either the watcher's state when the view began, or
-//! the result of an event still in flight. All such events have arrived once the watcher receives a
-//! grant that was requested after the view, or its stream has been idle for a while.
+//! The referee regularly takes a *view*, which is a sample of one server's whole state. The check
+//! replays each watcher's events, and compares the result with the views of the server that the
+//! watcher was connected to. It compares one *slot* at a time: a name, or a group with one member.
+//!
+//! For example, a view of server 1 at 5 s shows Alice as the owner of `job-1`. It is a violation if
+//! a watcher at server 1 receives a grant that was requested at 6 s, but never received Alice's.
+//!
+//! Events take time to arrive, so a correct watcher may lag behind a view. The check therefore also
+//! accepts the result of any event that may have been *in flight*. All such events have arrived
+//! once the watcher receives a grant that was requested after the view, or once its stream has been
+//! idle for a second. If the stream ends before either happens, the view is not checked.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -32,274 +39,382 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// Owner and fencing token of a name. A member has no fencing token, because views have none.
-type Holding<'a> = (&'a str, &'a str);
-type Entries<'a> = BTreeMap<WatchedSlot<'a>, Holding<'a>>;
-
-struct WatcherCheck<'t> {
-    timeline: &'t Timeline<'t>,
-    grants: &'t HashMap<(&'t str, &'t str), &'t AckedGrant<'t>>,
-    watcher: &'t WatcherLog<'t>,
-    /// `None` while the watcher is waiting for a full state.
-    entries: Option<Entries<'t>>,
-    /// The differences already reported, so that a persistent difference is reported only once.
-    detected: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
-}
-
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let grants = fresh_grants(timeline);
-    let watchers = watchers(timeline);
+
     let mut result = GuaranteeResult::default();
-    let mut open = 0;
-    let mut resumed = 0;
-    for watcher in &watchers {
-        let mut check = WatcherCheck {
-            timeline,
-            grants: &grants,
-            watcher,
-            entries: None,
-            detected: HashSet::new(),
-        };
-        for stream in
-            watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
-        {
-            let cases = result.cases;
-            open += check.stream(stream, &mut result);
+    let mut unchecked_views = 0;
+    let mut cases_after_resuming = 0;
+    for watcher in &watchers(timeline) {
+        let mut replay =
+            Replay { timeline, grants: &grants, watcher, entries: None, reported: HashSet::new() };
+        for stream in streams(watcher) {
+            let cases_before = result.cases;
+            unchecked_views += replay.check_stream(stream, &mut result);
             if matches!(stream[0].event, WatcherEvent::Begun { after: Some(_), .. }) {
-                resumed += result.cases - cases;
+                cases_after_resuming += result.cases - cases_before;
             }
         }
     }
-    let left_out = plural(open, "view");
+
     result.note = Some(format!(
-        "{resumed} after a stream was resumed; not checked: {left_out} just before a stream ended"
+        "{cases_after_resuming} after a stream was resumed; not checked: {} just before a stream \
+         ended",
+        plural(unchecked_views, "view")
     ));
     result
 }
 
-/// Returns the state of the name or member after a change, or `None` if the change affects neither.
-/// This mirrors how an application interprets events.
-fn effect(change: &WatchedChange) -> Option<(WatchedSlot<'_>, Option<Holding<'_>>)> {
-    let holding = (change.owner.as_str(), if change.of_group { "" } else { change.token.as_str() });
-    match change.kind {
-        ChangeKind::Granted | ChangeKind::Updated => Some((WatchedSlot::of(change), Some(holding))),
-        ChangeKind::Ended | ChangeKind::Expired | ChangeKind::Revoked | ChangeKind::Replaced => {
-            Some((WatchedSlot::of(change), None))
-        }
-        ChangeKind::LeaseExpired | ChangeKind::Conflict => None,
-    }
+/// Splits a watcher's events into streams, one for each connection. No stream is empty.
+fn streams<'w, 't>(watcher: &'w WatcherLog<'t>) -> impl Iterator<Item = &'w [ReceivedEvent<'t>]> {
+    watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
 }
 
-fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
-    match received.event {
-        WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. } => {
-            changes
-        }
-        _ => &[],
-    }
+/// The replay of one watcher's events, across all its streams.
+struct Replay<'t> {
+    timeline: &'t Timeline<'t>,
+    /// The acknowledged grants, by key and fencing token.
+    grants: &'t HashMap<(&'t str, &'t str), &'t AckedGrant<'t>>,
+    watcher: &'t WatcherLog<'t>,
+    /// The watcher's state, or `None` while the watcher is waiting for a full state.
+    entries: Option<Entries<'t>>,
+    /// The differences so far, so that a persistent difference is reported only once.
+    reported: HashSet<Difference<'t>>,
 }
 
-impl<'t> WatcherCheck<'t> {
-    /// Applies one stream, and compares the result with its node's views. Returns the number of
-    /// views that were too close to the end of the stream to be checked.
-    fn stream(&mut self, stream: &[ReceivedEvent<'t>], result: &mut GuaranteeResult) -> usize {
+impl<'t> Replay<'t> {
+    /// Applies one stream, and compares the result with its server's views along the way. Returns
+    /// the number of views that were too close to the end of the stream to be checked.
+    fn check_stream(
+        &mut self,
+        stream: &[ReceivedEvent<'t>],
+        result: &mut GuaranteeResult,
+    ) -> usize {
         let node = stream[0].node;
-        let begin = stream[0].at;
-        let end = stream[stream.len() - 1].at;
-        // A power failure does not close connections, so a stream can outlast the server's process.
-        let kills = self
-            .timeline
-            .faults
-            .felt()
-            .filter(|fault| fault.kills() && fault.nodes.contains(&node));
-        let end = kills
-            .map(|fault| fault.felt(end).from)
-            .filter(|killed| *killed > begin)
-            .fold(end, u64::min);
-        // With consensus, a node may still be catching up with the watcher's position until it
-        // sends its first event. Without consensus, it either resumes immediately or demands a
-        // resync.
-        let is_prompt = !self.timeline.one_order()
-            && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
-        let begins = |received: &&ReceivedEvent| match received.event {
-            WatcherEvent::State { .. } => true,
-            WatcherEvent::Begun { after: Some(_), .. } => is_prompt && self.entries.is_some(),
-            WatcherEvent::Change { .. } | WatcherEvent::Progress { .. } => self.entries.is_some(),
-            _ => false,
-        };
-        let from = stream.iter().find(begins).map_or(u64::MAX, |first| first.at);
-        let views = self
-            .timeline
-            .views_from(from)
-            .take_while(|seen| seen.at < end)
-            .filter(|seen| seen.node == node);
-        let mut rest = stream;
-        let mut open = 0;
-        for seen in views {
-            let (earlier, later) =
-                rest.split_at(rest.partition_point(|received| received.at <= seen.from));
-            earlier.iter().for_each(|received| self.apply(received, result));
-            rest = later;
-            match self.delivered(seen, later) {
-                Some(last) => self.compare(seen, &later[..=last], result),
-                None => open += 1,
+        let period = Span { from: self.in_sync_from(stream), to: self.served_until(stream) };
+        let views = self.timeline.views_from(period.from).take_while(|seen| seen.at < period.to);
+
+        let mut pending = stream;
+        let mut unchecked_views = 0;
+        for seen in views.filter(|seen| seen.node == node) {
+            // Bring the watcher's state up to the start of the view.
+            let arrived = pending.partition_point(|received| received.at <= seen.from);
+            for received in &pending[..arrived] {
+                self.apply(received, result);
+            }
+            pending = &pending[arrived..];
+
+            match self.last_in_flight(seen, pending) {
+                Some(last) => self.compare(seen, &pending[..=last], result),
+                None => unchecked_views += 1,
             }
         }
-        rest.iter().for_each(|received| self.apply(received, result));
-        open
+
+        // A resumed stream builds on the remaining events.
+        for received in pending {
+            self.apply(received, result);
+        }
+        unchecked_views
     }
 
+    /// Returns the time from which the watcher follows the stream's server, or `u64::MAX` if it
+    /// never does.
+    fn in_sync_from(&self, stream: &[ReceivedEvent]) -> u64 {
+        // With consensus, a server may still be catching up with the watcher's position until it
+        // sends its first event. Without consensus, it either resumes immediately or demands a
+        // resync.
+        let resumes_immediately = !self.timeline.one_order()
+            && !stream.iter().any(|received| *received.event == WatcherEvent::Resync);
+        let has_state = self.entries.is_some();
+
+        let first = stream.iter().find(|received| match received.event {
+            WatcherEvent::State { .. } => true,
+            WatcherEvent::Begun { after: Some(_), .. } => has_state && resumes_immediately,
+            WatcherEvent::Change { .. } | WatcherEvent::Progress { .. } => has_state,
+            _ => false,
+        });
+        first.map_or(u64::MAX, |first| first.at)
+    }
+
+    /// Returns when the stream ended, or when its server was killed. A power failure does not close
+    /// connections, so a stream can outlast the server's process.
+    fn served_until(&self, stream: &[ReceivedEvent]) -> u64 {
+        let first = stream[0];
+        let mut until = stream[stream.len() - 1].at;
+        for fault in self.timeline.faults.felt() {
+            if fault.kills() && fault.nodes.contains(&first.node) && fault.begin.from > first.at {
+                until = until.min(fault.begin.from);
+            }
+        }
+        until
+    }
+
+    /// Applies an event to the watcher's state, and reports each change that is impossible.
     fn apply(&mut self, received: &ReceivedEvent<'t>, result: &mut GuaranteeResult) {
         match received.event {
             WatcherEvent::State { .. } => self.entries = Some(Entries::new()),
             WatcherEvent::Resync => self.entries = None,
             _ => {}
         }
+
         for change in changes_of(received) {
-            let Some((slot, holding)) = effect(change) else { continue };
-            let reason = self.watcher.cannot_get(self.timeline, change).or(self.misfit(change));
-            if let Some(reason) = reason.or(self.false_end(received, change))
-                && self.detected.insert((slot, None, holding))
+            let Some(Effect { slot, holder }) = Effect::of(change) else { continue };
+
+            // Remember the error as a difference, so that a view without the entry does not report
+            // it again.
+            if let Some(reason) = self.why_impossible(received, change)
+                && self.reported.insert(Difference { slot, at_server: None, at_watcher: holder })
             {
-                let text = format!(
-                    "{} got {} at {}, but {reason}",
-                    self.watcher,
-                    describe(change),
-                    seconds(received.at)
-                );
+                let at = seconds(received.at);
+                let text =
+                    format!("{} got {} at {at}, but {reason}", self.watcher, describe(change));
                 let calls = slot.calls(self.timeline, &change.token);
                 result.add(Some(Violation::new(slot.key, text, Span::at(received.at), calls)));
             }
-            match (&mut self.entries, holding) {
-                (Some(entries), Some(holding)) => drop(entries.insert(slot, holding)),
-                (Some(entries), None) => drop(entries.remove(&slot)),
-                (None, _) => {}
+
+            if let Some(entries) = &mut self.entries {
+                match holder {
+                    Some(holder) => entries.insert(slot, holder),
+                    None => entries.remove(&slot),
+                };
             }
         }
     }
 
-    /// Returns a clause that says why the change contradicts the watcher's state. This detects a
-    /// missing or repeated event even if no view was taken at the time.
-    fn misfit(&self, change: &WatchedChange) -> Option<&'static str> {
-        let had = self.entries.as_ref()?.get(&WatchedSlot::of(change));
-        let has_it = had.is_some_and(|(_, token)| change.of_group || *token == change.token);
-        match change.kind {
-            ChangeKind::Granted => has_it.then_some("it had that entry already"),
-            ChangeKind::Expired | ChangeKind::Revoked if change.lease.is_none() => {
-                Some("the entry had no lease")
-            }
-            _ => (!has_it).then_some("it did not have that entry"),
+    /// Returns a clause that says why no correct server can have sent the change. This detects a
+    /// missing, repeated or spurious event even if no view was taken at the time.
+    fn why_impossible(
+        &self,
+        received: &ReceivedEvent,
+        change: &WatchedChange,
+    ) -> Option<&'static str> {
+        if let Some(reason) = self.watcher.cannot_get(self.timeline, change) {
+            return Some(reason);
         }
+        if let Some(entries) = &self.entries
+            && let Some(reason) = contradiction(entries, change)
+        {
+            return Some(reason);
+        }
+        if self.is_spurious_deletion(received, change) {
+            return Some("no client had deleted the entry, and the server kept showing it");
+        }
+        None
     }
 
-    /// Returns a clause that says why a deletion event must be spurious. Views alone would miss a
-    /// spurious deletion that is quickly followed by a re-creation.
-    fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
-        let timeline = self.timeline;
-        let slot = WatchedSlot::of(change);
-        if change.kind != ChangeKind::Ended {
-            return None;
-        }
-        let grant = self.grants.get(&(slot.key, change.token.as_str()))?;
-        let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
+    /// Returns whether the change deletes a name that nothing can have deleted, and that the
+    /// server's next view still shows. The comparison with views would miss such a deletion if a
+    /// re-creation quickly follows.
+    fn is_spurious_deletion(&self, received: &ReceivedEvent, change: &WatchedChange) -> bool {
         // A view has no fencing tokens of members, so it may show a later join.
-        let is_shown = slot.member.is_none() && next.names.get(slot.key)?.1 == change.token;
-        let stands = slot.grants(timeline).may_end_at(grant).is_none_or(|end| received.at < end);
-        (is_shown && stands)
-            .then_some("no client had deleted the entry, and the server kept showing it")
+        if change.kind != ChangeKind::Ended || change.of_group {
+            return false;
+        }
+
+        let Some(grant) = self.grant_of(change) else { return false };
+        let mut later_views = self.timeline.views_from(received.at);
+        let Some(next) = later_views.find(|seen| seen.node == received.node) else { return false };
+
+        let shown = next.view.names.get(&change.key);
+        shown.is_some_and(|(_, token)| *token == change.token)
+            && self.timeline.names.may_end_at(grant).is_none_or(|end| received.at < end)
     }
 
-    /// Returns the index of the event by which all changes in the view must have been delivered.
-    fn delivered(&self, seen: &ObservedView, later: &[ReceivedEvent]) -> Option<usize> {
+    /// Returns the index of the pending event by which all changes in the view must have arrived,
+    /// or `None` if the stream ends too early.
+    fn last_in_flight(&self, seen: &ObservedView, pending: &[ReceivedEvent]) -> Option<usize> {
         let timeline = self.timeline;
-        let is_newer = |change: &WatchedChange| {
-            let grant = self.grants.get(&(change.key.as_str(), change.token.as_str()));
-            grant.is_some_and(|grant| grant.invoked > seen.at)
-        };
-        let mut since = seen.at;
-        later.iter().position(|received| {
-            let silence = Span { from: since, to: timeline.stalls.after(since, ns(QUIET)) };
-            if matches!(received.event, WatcherEvent::Change { .. } | WatcherEvent::State { .. }) {
-                since = since.max(received.at);
+        let mut idle_since = seen.at;
+        for (index, received) in pending.iter().enumerate() {
+            // A server sends its changes in order, so a newer grant follows all that the view has.
+            let mut grants = changes_of(received).iter().filter_map(|change| self.grant_of(change));
+            if grants.any(|grant| grant.invoked > seen.at) {
+                return Some(index);
             }
-            changes_of(received).iter().any(is_newer)
-                || (received.at >= silence.to
-                    && !timeline.faults.stopped_within(seen.node, silence))
-        })
+
+            // Silence means that nothing was left to send, unless the server was stopped.
+            let idle = Span { from: idle_since, to: timeline.stalls.after(idle_since, ns(QUIET)) };
+            if received.at >= idle.to && !timeline.faults.stopped_within(seen.node, idle) {
+                return Some(index);
+            }
+
+            if matches!(received.event, WatcherEvent::Change { .. } | WatcherEvent::State { .. }) {
+                idle_since = idle_since.max(received.at);
+            }
+        }
+        None
     }
 
-    /// Compares a view with the watcher's entries, allowing for the events still in flight.
+    fn grant_of(&self, change: &WatchedChange) -> Option<&'t AckedGrant<'t>> {
+        self.grants.get(&(change.key.as_str(), change.token.as_str())).copied()
+    }
+
+    /// Reports each difference between the view and the watcher's state that no event in flight
+    /// explains. `in_flight` is not empty.
     fn compare(
         &mut self,
         seen: &ObservedView<'t>,
-        next: &[ReceivedEvent<'t>],
+        in_flight: &[ReceivedEvent<'t>],
         result: &mut GuaranteeResult,
     ) {
         let Some(entries) = &self.entries else { return };
-        let View { names, groups, .. } = seen.view;
-        let show = |slot: &WatchedSlot<'t>| match slot.member {
-            Some(member) => groups.get(slot.key)?.contains(member).then_some((member, "")),
-            None => names.get(slot.key).map(|(owner, token)| (owner.as_str(), token.as_str())),
-        };
-        let members = groups.iter().flat_map(|(key, members)| {
-            members.iter().map(move |member| (key, Some(member.as_str())))
-        });
-        let slots = names
-            .keys()
-            .map(|key| (key, None))
-            .chain(members)
-            .map(|(key, member)| WatchedSlot { key, member });
-        let lacking = slots.filter(|slot| !entries.contains_key(slot)).map(|slot| (slot, None));
-        let both = entries.iter().map(|(slot, had)| (*slot, Some(*had))).chain(lacking);
-        let watcher = self.watcher;
-        let coming: HashSet<_> = next.iter().flat_map(changes_of).filter_map(effect).collect();
+        let coming: HashSet<Effect> =
+            in_flight.iter().flat_map(changes_of).filter_map(Effect::of).collect();
+        let span = Span { from: seen.from, to: in_flight[in_flight.len() - 1].at };
+
         result.cases += 1;
-        for (slot, had) in both.filter(|(slot, _)| watcher.wants(slot.key)) {
-            let shown = show(&slot);
-            if shown != had
-                && !coming.contains(&(slot, shown))
-                && self.detected.insert((slot, shown, had))
-            {
-                let span = Span { from: seen.from, to: next[next.len() - 1].at };
-                result.violations.push(self.violation(seen, slot, [shown, had], span));
+        for difference in differences(self.watcher, entries, seen.view) {
+            let correction = Effect { slot: difference.slot, holder: difference.at_server };
+            if !coming.contains(&correction) && self.reported.insert(difference) {
+                result.violations.push(self.violation(seen, difference, span));
             }
         }
     }
 
-    fn violation(
-        &self,
-        seen: &ObservedView,
-        slot: WatchedSlot,
-        both: [Option<Holding>; 2],
-        span: Span,
-    ) -> Violation {
-        let [shown, had] = both.map(|holding| match (holding, slot.member) {
-            (Some(_), Some(member)) => format!("the member {member}"),
-            (None, Some(member)) => format!("no member {member}"),
-            (Some((owner, token)), None) => format!("{owner} (token {token})"),
-            (None, None) => "no owner".to_owned(),
-        });
-        let node = seen.node;
-        let at = seconds(seen.at);
-        let watcher = self.watcher;
-        let until = seconds(span.to);
+    fn violation(&self, seen: &ObservedView, difference: Difference, span: Span) -> Violation {
+        let timeline = self.timeline;
+        let Difference { slot, at_server, at_watcher } = difference;
         let text = format!(
-            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event had \
-             corrected that by {until}"
+            "server {} showed {} at {}, but its {} had {}, and no event had corrected that by {}",
+            seen.node,
+            describe_holder(slot, at_server),
+            seconds(seen.at),
+            self.watcher,
+            describe_holder(slot, at_watcher),
+            seconds(span.to)
         );
-        let grants = slot.grants(self.timeline).of(slot.key);
-        let last = grants
+
+        // The evidence is the requests about both holders. A member has no fencing token to find
+        // them by, so take that of its last join.
+        let holders = at_server.into_iter().chain(at_watcher);
+        let mut tokens: Vec<&str> = holders.map(|holder| holder.token).collect();
+        let grants = slot.grants(timeline).of(slot.key);
+        let last_join = grants
             .iter()
             .rfind(|grant| slot.member == Some(grant.owner) && grant.invoked < seen.at);
-        let tokens =
-            both.into_iter().flatten().map(|(_, token)| token).chain(last.map(|grant| grant.token));
-        let calls = tokens.flat_map(|token| slot.calls(self.timeline, token));
-        Violation::new(
-            slot.key,
-            text,
-            span,
-            calls.filter(|call| self.timeline.ops[*call].invoked < span.to),
-        )
+        tokens.extend(last_join.map(|grant| grant.token));
+
+        let mut calls: Vec<_> =
+            tokens.into_iter().flat_map(|token| slot.calls(timeline, token)).collect();
+        calls.retain(|call| timeline.ops[*call].invoked < span.to);
+        Violation::new(slot.key, text, span, calls)
+    }
+}
+
+/// A watcher's state: the holder of each slot that has one.
+type Entries<'t> = BTreeMap<WatchedSlot<'t>, Holder<'t>>;
+
+/// The owner of a name, or a member of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Holder<'t> {
+    owner: &'t str,
+    /// The fencing token. It is empty for a member, because views have none for members.
+    token: &'t str,
+}
+
+/// The state of a slot after a change.
+#[derive(PartialEq, Eq, Hash)]
+struct Effect<'t> {
+    slot: WatchedSlot<'t>,
+    holder: Option<Holder<'t>>,
+}
+
+impl<'t> Effect<'t> {
+    /// Interprets a change as an application would. Returns `None` if it affects no slot.
+    fn of(change: &'t WatchedChange) -> Option<Self> {
+        let token = if change.of_group { "" } else { change.token.as_str() };
+        let holder = match change.kind {
+            ChangeKind::Granted | ChangeKind::Updated => {
+                Some(Holder { owner: &change.owner, token })
+            }
+            ChangeKind::Ended
+            | ChangeKind::Expired
+            | ChangeKind::Revoked
+            | ChangeKind::Replaced => None,
+            ChangeKind::LeaseExpired | ChangeKind::Conflict => return None,
+        };
+        Some(Self { slot: WatchedSlot::of(change), holder })
+    }
+}
+
+/// A slot about which a server and its watcher disagree.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Difference<'t> {
+    slot: WatchedSlot<'t>,
+    at_server: Option<Holder<'t>>,
+    at_watcher: Option<Holder<'t>>,
+}
+
+/// Returns the watched slots in which the watcher's entries differ from the view.
+fn differences<'t>(
+    watcher: &WatcherLog,
+    entries: &Entries<'t>,
+    view: &'t View,
+) -> Vec<Difference<'t>> {
+    // Every slot that has a holder on either side must be compared, and each only once.
+    let at_watcher = entries.iter().map(|(slot, holder)| (*slot, Some(*holder)));
+    let only_at_server = slots_in(view).filter(|slot| !entries.contains_key(slot));
+
+    let mut differences = Vec::new();
+    for (slot, at_watcher) in at_watcher.chain(only_at_server.map(|slot| (slot, None))) {
+        if !watcher.wants(slot.key) {
+            continue;
+        }
+        let at_server = holder_in(view, slot);
+        if at_server != at_watcher {
+            differences.push(Difference { slot, at_server, at_watcher });
+        }
+    }
+    differences
+}
+
+fn slots_in(view: &View) -> impl Iterator<Item = WatchedSlot<'_>> {
+    let names = view.names.keys().map(|key| WatchedSlot { key, member: None });
+    let members = view.groups.iter().flat_map(|(key, members)| {
+        members.iter().map(move |member| WatchedSlot { key, member: Some(member) })
+    });
+    names.chain(members)
+}
+
+fn holder_in<'t>(view: &'t View, slot: WatchedSlot) -> Option<Holder<'t>> {
+    if let Some(member) = slot.member {
+        let owner = view.groups.get(slot.key)?.get(member)?;
+        return Some(Holder { owner, token: "" });
+    }
+    let (owner, token) = view.names.get(slot.key)?;
+    Some(Holder { owner, token })
+}
+
+/// Returns a clause that says why the change contradicts the watcher's entries, if it does.
+fn contradiction(entries: &Entries, change: &WatchedChange) -> Option<&'static str> {
+    let holder = entries.get(&WatchedSlot::of(change));
+    let has_entry = holder.is_some_and(|holder| change.of_group || holder.token == change.token);
+    match change.kind {
+        ChangeKind::Granted if has_entry => Some("it had that entry already"),
+        ChangeKind::Granted => None,
+        ChangeKind::Expired | ChangeKind::Revoked if change.lease.is_none() => {
+            Some("the entry had no lease")
+        }
+        _ if !has_entry => Some("it did not have that entry"),
+        _ => None,
+    }
+}
+
+/// Returns the changes in an event. A full state lists each entry as if it had just been granted.
+fn changes_of<'t>(received: &ReceivedEvent<'t>) -> &'t [WatchedChange] {
+    match received.event {
+        WatcherEvent::Change { changes, .. } => changes,
+        WatcherEvent::State { entries, .. } => entries,
+        _ => &[],
+    }
+}
+
+fn describe_holder(slot: WatchedSlot, holder: Option<Holder>) -> String {
+    match (slot.member, holder) {
+        (Some(member), Some(_)) => format!("the member {member}"),
+        (Some(member), None) => format!("no member {member}"),
+        (None, Some(Holder { owner, token })) => format!("{owner} (token {token})"),
+        (None, None) => "no owner".to_owned(),
     }
 }
 

@@ -1,6 +1,11 @@
 //! The mutations that test `watch-exact`, and edits of watch events that other tests use too.
+//!
+//! A mutation edits the history of a real run, and states the verdict that must follow. It reads
+//! the original as `real`, changes a copy through `edit`, and returns the key that it has affected,
+//! or `None` if the run has no suitable place.
 
 use crate::analysis::timeline::Timeline;
+use crate::analysis::watches::key_of;
 use crate::guarantees::mutations::{Edit, Mutation, SECOND};
 use crate::shared::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
@@ -19,15 +24,15 @@ pub fn rewrite(
     watcher: Option<Process>,
     change: impl Fn(&mut Vec<WatchedChange>),
 ) {
-    for event in edit
-        .events
-        .iter_mut()
-        .filter(|event| watcher.is_none_or(|watcher| watcher == event.process))
-    {
+    for event in &mut edit.events {
+        if watcher.is_some_and(|watcher| watcher != event.process) {
+            continue;
+        }
         if let Operation::Watched(WatcherEvent::Change { changes, .. }) = &mut event.operation {
             change(changes);
         }
     }
+
     edit.remove(|event| {
         matches!(
             &event.operation,
@@ -58,6 +63,7 @@ pub fn pick_change<'a>(
     edit.pick(changes.filter(|(_, change)| !change.key.is_empty() && fits(change)))
 }
 
+/// Returns the next event of the same watcher.
 fn next_of<'a>(real: &Timeline<'a>, event: &HistoryEvent) -> Option<&'a HistoryEvent> {
     real.run.events[event.index as usize + 1..].iter().find(|next| next.process == event.process)
 }
@@ -90,7 +96,8 @@ fn falsify(
     Some(change.key.clone())
 }
 
-fn tell(edit: &mut Edit, after: &HistoryEvent, nanoseconds: u64, event: WatcherEvent) {
+/// Delivers another event to the watcher of `after`, shortly after that one.
+fn deliver(edit: &mut Edit, after: &HistoryEvent, nanoseconds: u64, event: WatcherEvent) {
     edit.add(after.time + nanoseconds, after.process, after.node, Operation::Watched(event));
 }
 
@@ -108,22 +115,25 @@ fn resync(
     lie: fn(&mut Vec<WatchedChange>, &WatchedChange),
 ) -> Option<String> {
     let (event, granted) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
+
+    // Replay the watcher's events to obtain the true state.
     let mut entries = Vec::new();
-    for earlier in real.run.events[..=event.index as usize]
-        .iter()
-        .filter(|other| other.process == event.process)
-    {
+    let so_far = &real.run.events[..=event.index as usize];
+    for earlier in so_far.iter().filter(|other| other.process == event.process) {
         if let Operation::Watched(WatcherEvent::State { entries: state, .. }) = &earlier.operation {
             entries.clone_from(state);
         }
         for change in changes_of(earlier) {
             entries.retain(|entry: &WatchedChange| entry.token != change.token);
-            entries.extend((change.kind == ChangeKind::Granted).then(|| change.clone()));
+            if change.kind == ChangeKind::Granted {
+                entries.push(change.clone());
+            }
         }
     }
+
     lie(&mut entries, granted);
-    tell(edit, event, 1, WatcherEvent::Resync);
-    tell(edit, event, 2, WatcherEvent::State { revision: revision_of(event), entries });
+    deliver(edit, event, 1, WatcherEvent::Resync);
+    deliver(edit, event, 2, WatcherEvent::State { revision: revision_of(event), entries });
     Some(granted.key.clone())
 }
 
@@ -176,8 +186,8 @@ pub const MUTATIONS: &[Mutation] = &[
     Mutation::detected("cp", "progress is reported too early", |real, edit| {
         let (event, _) = pick_change(real, edit, |_| true)?;
         let next = next_of(real, event)?;
-        tell(edit, event, 1, WatcherEvent::Progress { revision: revision_of(next) });
-        changes_of(next).last().map(|change| super::key_of(change).into())
+        deliver(edit, event, 1, WatcherEvent::Progress { revision: revision_of(next) });
+        changes_of(next).last().map(|change| key_of(change).into())
     }),
     Mutation::detected("cp", "a grant has another owner", |real, edit| {
         falsify(real, edit, ChangeKind::Granted, |change| change.owner.push('x'))
@@ -201,7 +211,9 @@ pub const MUTATIONS: &[Mutation] = &[
             })?;
             let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
             rewrite(edit, None, |changes| {
-                changes.extend(changes.contains(granted).then(|| end.clone()))
+                if changes.contains(granted) {
+                    changes.push(end.clone());
+                }
             });
             Some(granted.key.clone())
         },
@@ -260,7 +272,7 @@ pub const MUTATIONS: &[Mutation] = &[
                 .events
                 .iter()
                 .filter(is_resumed)
-                .for_each(|event| tell(edit, event, 1, WatcherEvent::Resync));
+                .for_each(|event| deliver(edit, event, 1, WatcherEvent::Resync));
             Some(String::new())
         },
     ),

@@ -1,6 +1,10 @@
 //! The mutations that test `watch-view`.
+//!
+//! A mutation edits the history of a real run, and states the verdict that must follow. It reads
+//! the original as `real`, changes a copy through `edit`, and returns the key that it has affected,
+//! or `None` if the run has no suitable place.
 
-use super::{changes_of, effect};
+use super::{Effect, changes_of, streams};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::watches::{ReceivedEvent, WatchedSlot, watchers};
@@ -9,49 +13,55 @@ use crate::guarantees::watch_exact::tests::{drop_changes, pick_change, rewrite};
 use crate::shared::history::{Operation, Process};
 use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
-/// Chooses a change that is the only one of its name or member for a second before and after,
-/// in the middle of a stream that gets another new name after that.
+/// A change, with the watcher that received it and the event that contained it.
+struct Delivery<'a> {
+    watcher: Process,
+    received: ReceivedEvent<'a>,
+    change: &'a WatchedChange,
+}
+
+/// Chooses a change that fits, and whose effect lasts long enough to be compared with a view.
 fn lasting<'a>(
     real: &Timeline<'a>,
     edit: &mut Edit,
     fits: impl Fn(&WatchedChange) -> bool,
-) -> Option<((Process, ReceivedEvent<'a>), &'a WatchedChange)> {
-    let mut places = Vec::new();
-    for watcher in watchers(real) {
-        for stream in
-            watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
-        {
-            let changes = || {
-                stream.iter().flat_map(|received| {
-                    changes_of(received).iter().map(move |change| (*received, change))
-                })
-            };
-            for (received, change) in changes().filter(|(_, change)| fits(change)) {
-                let around =
-                    Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
-                let near = changes().filter(|(other, _)| around.touches(Span::at(other.at)));
-                let is_alone = near
-                    .filter(|(_, other)| WatchedSlot::of(other) == WatchedSlot::of(change))
-                    .count()
-                    == 1;
-                let Some(seen) =
-                    real.views_from(received.at).find(|seen| seen.node == received.node)
-                else {
-                    continue;
-                };
-                let mut later = changes().filter_map(|(other, change)| {
-                    Some((other.at, real.grant(&change.key, &change.token)?))
-                });
-                let goes_on = later.any(|(at, grant)| {
-                    grant.fresh && grant.invoked > seen.at + 300 * MS && at < around.to
-                });
-                if is_alone && goes_on && stream[0].at < around.from {
-                    places.push(((Process::Watcher(watcher.id), received), change));
+) -> Option<Delivery<'a>> {
+    let mut candidates = Vec::new();
+    for log in watchers(real) {
+        let watcher = Process::Watcher(log.id);
+        for stream in streams(&log) {
+            for &received in stream {
+                for change in changes_of(&received) {
+                    if fits(change) && is_lasting(real, stream, received, change) {
+                        candidates.push(Delivery { watcher, received, change });
+                    }
                 }
             }
         }
     }
-    edit.pick(places)
+    edit.pick(candidates)
+}
+
+/// Returns whether the change is the only one of its slot for a second before and after, in the
+/// middle of a stream that gets another new name after the next view.
+fn is_lasting(
+    real: &Timeline,
+    stream: &[ReceivedEvent],
+    received: ReceivedEvent,
+    change: &WatchedChange,
+) -> bool {
+    let around = Span { from: received.at.saturating_sub(SECOND), to: received.at + SECOND };
+    let nearby = stream.iter().filter(|other| around.touches(Span::at(other.at)));
+    let slots = nearby.flat_map(changes_of).map(WatchedSlot::of);
+    let is_alone = slots.filter(|slot| *slot == WatchedSlot::of(change)).count() == 1;
+
+    let next_view = real.views_from(received.at).find(|seen| seen.node == received.node);
+    let Some(seen) = next_view else { return false };
+    let changes = stream.iter().filter(|other| other.at < around.to).flat_map(changes_of);
+    let mut grants = changes.filter_map(|other| real.grant(&other.key, &other.token));
+    let goes_on = grants.any(|grant| grant.fresh && grant.invoked > seen.at + 300 * MS);
+
+    is_alone && goes_on && stream[0].at < around.from
 }
 
 /// Withholds one lasting change from one watcher.
@@ -63,7 +73,7 @@ fn withhold(real: &Timeline, edit: &mut Edit, ends: bool, of_group: bool) -> Opt
             kind == ChangeKind::Granted
         }
     };
-    let ((watcher, _), change) =
+    let Delivery { watcher, change, .. } =
         lasting(real, edit, |change| is_kind(change.kind) && change.of_group == of_group)?;
     drop_changes(edit, Some(watcher), |other| other == change);
     Some(change.key.clone())
@@ -80,7 +90,7 @@ pub const MUTATIONS: &[Mutation] = &[
                         real.names.may_end_at(grant).is_none() && !real.is_recorded_loser(grant)
                     })
             };
-            let ((watcher, received), change) = lasting(real, edit, stays)?;
+            let Delivery { watcher, received, change } = lasting(real, edit, stays)?;
             let changes =
                 vec![WatchedChange { kind: ChangeKind::Ended, ..change.clone() }, change.clone()];
             let event = Operation::Watched(WatcherEvent::Change { revision: None, changes });
@@ -101,7 +111,7 @@ pub const MUTATIONS: &[Mutation] = &[
         withhold(real, edit, true, true)
     }),
     Mutation::detected("cp,ap", "no event is about a name", |real, edit| {
-        let (_, change) =
+        let Delivery { change, .. } =
             lasting(real, edit, |change| change.kind == ChangeKind::Granted && !change.of_group)?;
         drop_changes(edit, None, |change| !change.of_group);
         Some(change.key.clone())
@@ -122,10 +132,13 @@ pub const MUTATIONS: &[Mutation] = &[
         "cp,ap",
         "watchers are told of a deletion that no view has",
         |real, edit| {
-            let (_, granted) = lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            let Delivery { change: granted, .. } =
+                lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
             let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
             rewrite(edit, None, |changes| {
-                changes.extend(changes.contains(granted).then(|| end.clone()))
+                if changes.contains(granted) {
+                    changes.push(end.clone());
+                }
             });
             Some(granted.key.clone())
         },
@@ -141,30 +154,34 @@ pub const MUTATIONS: &[Mutation] = &[
         Some(change.key.clone())
     }),
     Mutation::detected("cp,ap", "the state after a resync is empty", |real, edit| {
-        let ((process, received), change) =
+        let Delivery { watcher, received, change } =
             lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
         for event in
             [WatcherEvent::Resync, WatcherEvent::State { revision: None, entries: Vec::new() }]
         {
-            edit.add(received.at + 1, process, Some(received.node), Operation::Watched(event));
+            edit.add(received.at + 1, watcher, Some(received.node), Operation::Watched(event));
         }
         Some(change.key.clone())
     }),
     Mutation::detected("cp,ap", "a change comes twice", |real, edit| {
-        let (_, change) = lasting(real, edit, |change| effect(change).is_some())?;
+        let Delivery { change, .. } = lasting(real, edit, |change| Effect::of(change).is_some())?;
         rewrite(edit, None, |changes| {
-            changes.extend(changes.contains(change).then(|| change.clone()))
+            if changes.contains(change) {
+                changes.push(change.clone());
+            }
         });
         Some(change.key.clone())
     }),
     Mutation::detected("cp,ap", "an entry without a lease expires and comes back", |real, edit| {
-        let (_, granted) = lasting(real, edit, |change| {
+        let Delivery { change: granted, .. } = lasting(real, edit, |change| {
             change.kind == ChangeKind::Granted && change.lease.is_none()
         })?;
         let both =
             [WatchedChange { kind: ChangeKind::Expired, ..granted.clone() }, granted.clone()];
         rewrite(edit, None, |changes| {
-            changes.extend(changes.contains(granted).then(|| both.clone()).into_iter().flatten())
+            if changes.contains(granted) {
+                changes.extend(both.clone());
+            }
         });
         Some(granted.key.clone())
     }),
@@ -182,7 +199,7 @@ pub const MUTATIONS: &[Mutation] = &[
         },
     ),
     Mutation::harmless("ap", "an entry expires, and comes back with its lease", |real, edit| {
-        let (_, granted) = lasting(real, edit, |change| {
+        let Delivery { change: granted, .. } = lasting(real, edit, |change| {
             change.kind == ChangeKind::Granted && change.lease.is_some()
         })?;
         let both =
