@@ -1,21 +1,39 @@
 //! Each grant that loses a conflict has exactly one record, which is accurate and identical on
 //! every server (protocol A6).
+//!
+//! Without consensus, both sides of a partition may grant the same name. When the sides meet again,
+//! the older grant wins, and the system keeps a *conflict record* that names the winner and the
+//! loser. At the end of a run, the referee asks every server to *report* its records.
+//!
+//! For example, Alice and Bob are granted `job-1` on different sides of a partition, Alice first.
+//! After the heal, Bob's server shows Alice. It is a violation if no record says that Bob lost, if
+//! the record says that Alice lost, or if one server lacks the record.
+//!
+//! The check cannot accuse a correct system. Servers may differ until the records have had time to
+//! replicate. A record is wrong only if no possible order of events explains it. And a record is
+//! required only of a grant that has provably lost, at a server that cannot have forgotten it.
+//!
+//! This file compares the reports of the servers, and leaves the rest to:
+//!
+//! - `contest`: the grants and records of one name, and whether a record is accurate
+//! - `missing`: the grants that have lost, but have no record
+
+mod contest;
+mod missing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
+use self::contest::{NameContest, NameRecords, RecordVersions};
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
-use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
+use crate::analysis::faults::{Span, TRIED_NS};
 use crate::analysis::horizons::was_killed;
-use crate::analysis::knowledge::{Basis, Knowledge, last_views};
-use crate::analysis::observations::{EntryHistory, Observations, Shown};
-use crate::analysis::ops::OpIndex;
+use crate::analysis::observations::{EntryHistory, Observations};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::{Timeline, latest_records};
-use crate::analysis::words::{plural, seconds};
-use crate::shared::history::{Conflict, KeepAliveResult, Operation};
-use crate::shared::watched::{ChangeKind, WatcherEvent};
+use crate::analysis::words::plural;
+use crate::shared::history::Conflict;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: GuaranteeId::OneRecordPerLoser,
@@ -29,336 +47,208 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// The records of one name, keyed by the loser's fencing token, with the core nodes that hold each
-/// record at the end.
-type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
-
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
-    let mut by_node = latest_records(&timeline.reports);
-    by_node.retain(|node, _| timeline.in_core(*node));
-    let reported_at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
-    let mut records = BTreeMap::<&str, NameRecords>::new();
-    let notices = loss_notices(timeline);
-    for (node, record) in by_node
-        .iter()
-        .flat_map(|(node, records)| records.iter().map(move |record| (*node, *record)))
-    {
-        records
-            .entry(&record.name)
-            .or_default()
-            .entry(&record.loser.1)
-            .or_default()
-            .entry(record)
-            .or_default()
-            .push(node);
+    let reports = FinalReports::of(timeline, &propagation);
+    let notices_by_name = missing::loss_notices(timeline);
+
+    // A record may name anything, and a name with several grants may lack a record.
+    let mut names: BTreeSet<&str> = reports.records.keys().copied().collect();
+    for entry in observations.entries() {
+        if entry.member.is_none() && entry.grants.len() > 1 {
+            names.insert(entry.key);
+        }
     }
-    let reporters: Vec<NodeId> = by_node.keys().copied().collect();
-    let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
-    // A record may still be replicating, unless the referee has waited long enough.
-    let last_change = timeline
-        .ops
-        .iter()
-        .filter(|op| op.changes())
-        .map(|op| op.ended.unwrap_or(op.invoked))
-        .max();
-    let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
+
     let mut result = GuaranteeResult::default();
-    let mut spreading = 0;
-    let mut ids = BTreeMap::new();
+    let mut record_check = RecordCheck { reports: &reports, by_id: BTreeMap::new(), spreading: 0 };
     let no_records = NameRecords::new();
     let no_entry = EntryHistory::default();
-    let entries =
-        observations.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
-    for name in
-        entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>()
-    {
+    for name in names {
         let entry = observations.name(name).unwrap_or(&no_entry);
-        let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
-        let last = last_views(timeline, &observations, entry).unwrap_or_default();
-        let at_end = last
-            .first()
-            .map(|first| first.shown)
-            .filter(|shown| last.iter().all(|seen| seen.shown == *shown));
-        let records = records.get(name).unwrap_or(&no_records);
-        let contest =
-            NameContest { timeline, propagation: &propagation, knowledge, records, at_end };
+        let records = reports.records.get(name).unwrap_or(&no_records);
+        let contest = NameContest::new(timeline, &observations, &propagation, entry, records);
         for versions in records.values() {
-            let Some(record) = versions.keys().next() else { continue };
-            let unequal = difference(versions, &reporters);
-            spreading += usize::from(unequal.is_some() && !has_waited);
-            let shares_id = ids
-                .insert(&record.id, record)
-                .map(|other| format!("has the same id as a record for {}", other.name));
-            let reason = versions
-                .keys()
-                .find_map(|record| contest.find_error(record))
-                .or(shares_id)
-                .or(if has_waited { unequal } else { None });
-            result.add(reason.map(|reason| {
-                let calls = [&record.winner, &record.loser]
-                    .map(|party| contest.grant(party).map(|at| entry.grants[at].call));
-                let from = calls
-                    .iter()
-                    .flatten()
-                    .map(|call| timeline.ops[*call].invoked)
-                    .min()
-                    .unwrap_or(reported_at);
-                let text = format!(
-                    "the record that {} lost to {} {reason}",
-                    record.loser.0, record.winner.0
-                );
-                Violation::new(
-                    name,
-                    text,
-                    Span { from, to: reported_at },
-                    calls.into_iter().flatten(),
-                )
-            }));
+            result.add(record_check.check(&contest, versions));
         }
-        let notices = notices.get(name).map_or(&[][..], Vec::as_slice);
-        if is_complete {
-            for grant in 0..entry.grants.len() {
-                if let Some(violation) = contest.loss_without_record(grant, notices) {
-                    result.add(Some(violation));
-                }
+
+        // A server that did not report may have any record that the other servers lack.
+        if reports.is_complete {
+            let notices = notices_by_name.get(name).map(Vec::as_slice).unwrap_or_default();
+            for violation in missing::losers_without_record(&contest, notices) {
+                result.add(Some(violation));
             }
         }
     }
-    result.doubt = match (is_complete, spreading) {
-        (false, _) => Some("not every server reported its conflict records".to_owned()),
-        (true, 0) => (result.cases == 0)
-            .then(|| "no name was granted on both sides of a partition".to_owned()),
-        (true, _) => Some(format!(
-            "the run ended before the convergence deadline, while {} still differed",
-            plural(spreading, "record")
-        )),
-    };
+
+    result.doubt = doubt(&reports, record_check.spreading, result.cases);
     result.untested_reason = untested_reason(timeline);
-    result.note = (result.cases > 0).then(|| {
-        "a grant that was deleted before the conflict was detected does not count as a loser"
-            .to_owned()
-    });
+    if result.cases > 0 {
+        let note = "a grant that was deleted before the conflict was detected does not count as a \
+                    loser";
+        result.note = Some(note.to_owned());
+    }
     result
 }
 
-/// A response or event in which a node says that a grant has lost a conflict.
-struct LossNotice<'t> {
-    token: &'t str,
-    node: NodeId,
+/// The last report of each core server, which is a server that must agree at the end of the run.
+struct FinalReports<'t> {
+    /// The records of each name.
+    records: BTreeMap<&'t str, NameRecords<'t>>,
+    reporters: Vec<NodeId>,
+    /// The time of the earliest report.
     at: u64,
-    /// The index of the keep-alive, or `None` if a watcher received the notification.
-    call: Option<OpIndex>,
+    /// True if every core server has reported.
+    is_complete: bool,
+    /// True if all records had had time to replicate before the reports.
+    is_converged: bool,
 }
 
-/// Returns the notices of each name.
-fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<'t>>> {
-    let mut notices = BTreeMap::<&str, Vec<_>>::new();
-    for (call, op) in timeline.indexed_ops() {
-        let Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } =
-            op.operation
-        else {
-            continue;
-        };
-        for Conflict { name, loser: (_, token), .. } in lost {
-            let notice = LossNotice {
-                token,
-                node: op.node.unwrap_or_default(),
-                at: op.span().to,
-                call: Some(call),
-            };
-            notices.entry(name).or_default().push(notice);
+impl<'t> FinalReports<'t> {
+    fn of(timeline: &Timeline<'t>, propagation: &Propagation) -> Self {
+        let mut by_node = latest_records(&timeline.reports);
+        by_node.retain(|node, _| timeline.in_core(*node));
+
+        let mut records = BTreeMap::<&str, NameRecords>::new();
+        for (node, reported) in &by_node {
+            for &record in reported {
+                let (_, loser_token) = &record.loser;
+                let of_name = records.entry(&record.name).or_default();
+                let versions = of_name.entry(loser_token).or_default();
+                versions.entry(record).or_default().push(*node);
+            }
         }
+
+        let reporters: Vec<NodeId> = by_node.into_keys().collect();
+        let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
+
+        let at = timeline.reports.iter().map(|report| report.at).min().unwrap_or(0);
+        let changes = timeline.ops.iter().filter(|op| op.changes());
+        let last_change = changes.map(|op| op.ended.unwrap_or(op.invoked)).max().unwrap_or(0);
+        let is_converged = propagation.settled(last_change) < at;
+
+        Self { records, reporters, at, is_complete, is_converged }
     }
-    for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
-            continue;
-        };
-        // A deletion with the reason `conflict` does not prove a loss. The winning grant may
-        // already have been deleted, in which case the entry comes back (protocol A5).
-        for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
-            let notice = LossNotice {
-                token: &change.token,
-                node: event.node.unwrap_or_default(),
-                at: event.time,
-                call: None,
-            };
-            notices.entry(&change.key).or_default().push(notice);
+
+    /// Returns how the servers differ about one loser's record, if they do.
+    fn difference(&self, versions: &RecordVersions) -> Option<String> {
+        let ids: BTreeSet<&str> = versions.keys().map(|record| record.id.as_str()).collect();
+        if ids.len() > 1 {
+            let ids = Vec::from_iter(ids).join(", ");
+            return Some(format!("is one of several records for that grant: {ids}"));
         }
+        if versions.len() > 1 {
+            return Some("differs between servers".to_owned());
+        }
+
+        let mut lacking = Vec::new();
+        for node in &self.reporters {
+            if !versions.values().any(|holders| holders.contains(node)) {
+                lacking.push(format!("server {node}"));
+            }
+        }
+        if lacking.is_empty() {
+            return None;
+        }
+        Some(format!("is missing on {}", lacking.join(", ")))
     }
-    notices
+}
+
+/// The check of the reported records, one loser at a time.
+struct RecordCheck<'t> {
+    reports: &'t FinalReports<'t>,
+    /// The records that were checked so far.
+    by_id: BTreeMap<&'t str, &'t Conflict>,
+    /// The number of records about which the servers differed, but were still allowed to.
+    spreading: usize,
+}
+
+impl<'t> RecordCheck<'t> {
+    /// Checks that one loser's record is accurate, has its own id, and is the same on all servers.
+    fn check(&mut self, contest: &NameContest, versions: &RecordVersions<'t>) -> Option<Violation> {
+        let record = *versions.keys().next()?;
+        let same_id = self.by_id.insert(&record.id, record);
+
+        let mut difference = self.reports.difference(versions);
+        if difference.is_some() && !self.reports.is_converged {
+            self.spreading += 1;
+            difference = None;
+        }
+
+        if let Some(error) = versions.keys().find_map(|version| contest.find_error(version)) {
+            return Some(self.violation(contest, record, &error));
+        }
+        if let Some(other) = same_id {
+            let error = format!("has the same id as a record for {}", other.name);
+            return Some(self.violation(contest, record, &error));
+        }
+        difference.map(|error| self.violation(contest, record, &error))
+    }
+
+    /// Describes a faulty record. `error` completes a sentence whose subject is the record.
+    fn violation(&self, contest: &NameContest, record: &Conflict, error: &str) -> Violation {
+        let (loser, _) = &record.loser;
+        let (winner, _) = &record.winner;
+        let text = format!("the record that {loser} lost to {winner} {error}");
+
+        let mut calls = Vec::new();
+        for party in [&record.winner, &record.loser] {
+            if let Some(grant) = contest.grant_of(party) {
+                calls.push(contest.knowledge.entry.grants[grant].call);
+            }
+        }
+
+        let first_request = calls.iter().map(|call| contest.timeline.ops[*call].invoked).min();
+        let span = Span { from: first_request.unwrap_or(self.reports.at), to: self.reports.at };
+        Violation::new(&record.name, text, span, calls)
+    }
+}
+
+/// Returns why the verdict is unknown even without a violation.
+fn doubt(reports: &FinalReports, spreading: usize, cases: usize) -> Option<String> {
+    if !reports.is_complete {
+        Some("not every server reported its conflict records".to_owned())
+    } else if spreading > 0 {
+        Some(format!(
+            "the run ended before the convergence deadline, while {} still differed",
+            plural(spreading, "record")
+        ))
+    } else if cases == 0 {
+        Some("no name was granted on both sides of a partition".to_owned())
+    } else {
+        None
+    }
 }
 
 /// Returns why a correct system may finish this schedule without any conflict record.
 fn untested_reason(timeline: &Timeline) -> Option<String> {
     let faults = &timeline.faults;
     let nodes = &timeline.run.header.nodes;
-    // In a ring or over a bridge, each node soon learns what every other one does.
-    let parts =
-        |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
-    let parted = faults.all.iter().filter(parts).map(|partition| partition.begin.from).max();
-    // Several overlapping faults can kill all servers between them.
-    let are_all_dead =
-        |at: &u64| nodes.iter().all(|node| was_killed(timeline, *node, Span::at(*at)));
-    match (parted, faults.felt().map(|fault| fault.begin.from).filter(are_all_dead).max()) {
-        (None, _) => {
-            Some("no partition kept two servers from learning of each other's names".to_owned())
-        }
-        (parted, emptied) if parted < emptied => Some(
-            "all servers were restarted after the last partition, and lost their records"
-                .to_owned(),
-        ),
-        _ => None,
-    }
-}
 
-/// Returns how the servers differ about one loser's record, if they do.
-fn difference(versions: &BTreeMap<&Conflict, Vec<NodeId>>, reporters: &[NodeId]) -> Option<String> {
-    let list = |items: Vec<String>| items.join(", ");
-    let without =
-        reporters.iter().filter(|node| !versions.values().any(|nodes| nodes.contains(node)));
-    let without: Vec<String> = without.map(|node| format!("server {node}")).collect();
-    let ids: BTreeSet<String> = versions.keys().map(|record| record.id.clone()).collect();
-    match (ids.len(), versions.len()) {
-        (2.., _) => Some(format!(
-            "is one of several records for that grant: {}",
-            list(ids.into_iter().collect())
-        )),
-        (_, 2..) => Some("differs between servers".to_owned()),
-        _ => (!without.is_empty()).then(|| format!("is missing on {}", list(without))),
-    }
-}
+    // Conflicts need a partition that really separates two servers. In a ring or over a bridge,
+    // each server soon learns what every other one does.
+    let partitions = faults
+        .all
+        .iter()
+        .filter(|fault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS));
+    let Some(last_partition) = partitions.map(|partition| partition.begin.from).max() else {
+        return Some(
+            "no partition kept two servers from learning of each other's names".to_owned(),
+        );
+    };
 
-/// The grants and records of one name.
-struct NameContest<'t> {
-    timeline: &'t Timeline<'t>,
-    propagation: &'t Propagation<'t>,
-    knowledge: Knowledge<'t>,
-    records: &'t NameRecords<'t>,
-    /// State that all servers show at the end, if they agree.
-    at_end: Option<Shown<'t>>,
-}
-
-impl NameContest<'_> {
-    /// Returns the grant that a record refers to. If several unacknowledged grants match, returns
-    /// the first.
-    fn grant(&self, (owner, token): &(String, String)) -> Option<usize> {
-        self.knowledge.entry.candidates(Shown::Holder(owner, Some(token))).first().copied()
-    }
-
-    /// Describes the error in the record, if there is one.
-    fn find_error(&self, record: &Conflict) -> Option<String> {
-        let knowledge = &self.knowledge;
-        let grants = &self.knowledge.entry.grants;
-        let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner))
-        else {
-            let (owner, token) =
-                if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
-            return Some(format!(
-                "names a grant that no request can have created: {owner} (token {token})"
-            ));
-        };
-        let never_met = |one: usize, other: usize| {
-            grants[other].token.is_some()
-                && knowledge.is_gone_everywhere(one, grants[other].span.from)
-        };
-        if record.loser.0 == record.winner.0 {
-            Some("names the same owner as loser and winner".to_owned())
-        } else if grants[loser].token.is_some() && !knowledge.may_outrank(winner, loser) {
-            let by = ms(grants[winner].span.from.saturating_sub(grants[loser].span.to));
-            Some(format!(
-                "takes the name from an owner who had it {by:.0} ms before {} asked for it",
-                record.winner.0
-            ))
-        } else if grants[winner].token.is_some()
-            && (never_met(winner, loser) || never_met(loser, winner))
+    // Ask which servers are dead as each fault begins, because several overlapping faults can kill
+    // all servers between them.
+    for at in faults.felt().map(|fault| fault.begin.from) {
+        if at > last_partition && nodes.iter().all(|node| was_killed(timeline, *node, Span::at(at)))
         {
-            Some(
-                "names two grants, one of which had been deleted on all servers before the other \
-                 was requested"
-                    .to_owned(),
-            )
-        } else if self.at_end == Some(Shown::Holder(&record.loser.0, Some(&record.loser.1))) {
-            Some("names a loser that holds the name at the end".to_owned())
-        } else if self.is_in_cycle(record) {
-            Some("is part of a cycle in which each grant lost to the next".to_owned())
-        } else {
-            None
+            let reason =
+                "all servers were restarted after the last partition, and lost their records";
+            return Some(reason.to_owned());
         }
     }
-
-    fn is_in_cycle(&self, record: &Conflict) -> bool {
-        let beaten_by =
-            |token: &&str| Some(self.records.get(*token)?.keys().next()?.winner.1.as_str());
-        let winners = std::iter::successors(Some(record.winner.1.as_str()), beaten_by);
-        winners.take(self.records.len() + 1).any(|token| token == record.loser.1)
-    }
-
-    /// Returns the violation of a grant that has definitely lost, and has no record at the end.
-    fn loss_without_record(&self, grant: usize, notices: &[LossNotice]) -> Option<Violation> {
-        let entry = self.knowledge.entry;
-        let made = &self.knowledge.entry.grants[grant];
-        let token = made.token.filter(|token| !self.records.contains_key(token))?;
-        let notice = notices
-            .iter()
-            .find(|notice| notice.token == token && self.is_kept(notice.node, notice.at));
-        let notified = notice.map(|&LossNotice { node, at, call, .. }| {
-            let whom = if call.is_some() { made.owner } else { "a watcher" };
-            (format!("server {node} told {whom} at {} that it had lost", seconds(at)), at, call)
-        });
-        let (proof, to, call) = notified.or_else(|| self.gave_way(grant))?;
-        let text = format!("{} has no conflict record, although {proof}", entry.describe(grant));
-        Some(Violation::new(
-            entry.key,
-            text,
-            Span { from: made.span.from, to },
-            [made.call].into_iter().chain(call),
-        ))
-    }
-
-    /// Finds an observation of a competing grant that proves that this grant was withdrawn. Returns
-    /// the observation's description, time and operation.
-    fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<OpIndex>)> {
-        let knowledge = &self.knowledge;
-        let entry = self.knowledge.entry;
-        let made = &entry.grants[grant];
-        let observations = knowledge.known(grant).iter().flat_map(|(viewpoint, known)| {
-            knowledge
-                .seen_by(*viewpoint)
-                .filter_map(move |(at, seen)| Some((*viewpoint, at, seen, seen.after(known.at)?)))
-        });
-        let mut behind = observations.filter(|(_, at, seen, look)| {
-            seen.is_own
-                && matches!(seen.shown, Shown::Holder(..))
-                && knowledge.may_be_shadowed(grant, *at, *look)
-        });
-        let (_, _, seen, look) = behind.find(|(viewpoint, _, seen, look)| {
-            let excused = knowledge.excused_from(grant, seen.node, None);
-            let gone = knowledge.gone(grant).get(viewpoint);
-            let was_withdrawn = gone.is_some_and(|gone| {
-                matches!(gone.basis, Basis::Observation(..)) && gone.at < excused
-            });
-            let is_final =
-                seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
-            let due = self.propagation.settled(self.propagation.settled(look.to));
-            let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
-            // The grant's home node writes the record, so the record may be lost if that node is
-            // killed.
-            let is_kept = self.is_kept(seen.node, look.to)
-                && self.is_kept(made.home, made.span.to.min(look.to));
-            look.to < excused && is_kept && (was_withdrawn || is_final || has_lasted)
-        })?;
-        Some((
-            format!("{} in its place", entry.report(self.timeline, seen, look)),
-            look.to,
-            seen.call,
-        ))
-    }
-
-    fn is_kept(&self, node: NodeId, at: u64) -> bool {
-        self.propagation.kept_until(node, at) == u64::MAX
-    }
+    None
 }
 
 #[cfg(test)]
@@ -367,7 +257,7 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, MS, Mutation, SECOND};
-    use crate::shared::history::RegisterResult;
+    use crate::shared::history::{KeepAliveResult, Operation, RegisterResult};
 
     /// Changes the records of each server, which reports them after the referee has waited.
     fn change(
