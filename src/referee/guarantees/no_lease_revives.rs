@@ -1,5 +1,18 @@
 //! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
 //! under it.
+//!
+//! For example, server 1 acknowledges the revocation of a lease at 4 s. It is a violation if the
+//! same server responds "alive" to a keep-alive that is sent at 5 s.
+//!
+//! The check cannot accuse a correct system, because it judges a request only if the history proves
+//! that the server had to know of the lease's end before the request was sent:
+//!
+//! - With consensus, a lease ends for all servers together. Any earlier response or watch event
+//!   that reports the end is such a proof.
+//! - Without consensus, every server that receives a keep-alive runs its own *timer* for the lease,
+//!   and the lease lives as long as any timer does (protocol A2). A server that has reported the
+//!   end may later learn of another server's timer, and is then right to find the lease alive. The
+//!   proof must therefore account for every timer.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
@@ -29,73 +42,197 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
     let propagation = Propagation::of(timeline);
+
     let mut result = GuaranteeResult::default();
     let mut excused = 0;
     for lease in leased::all(timeline).values() {
-        let timers =
-            (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
-        let responded = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
-        // Without consensus, a node reports an expiry while another one may still have a timer.
-        let expiry = if timeline.one_order() { lease.expiries.first() } else { None };
-        let reported = expiry.map(|(event, _)| event.time);
-        let ended = responded
-            .map(|(_, end)| end.span().to)
-            .into_iter()
-            .chain(reported)
-            .min()
-            .unwrap_or(u64::MAX);
-        let responded = responded.filter(|(_, end)| end.span().to == ended);
-        for (call, op) in &lease.calls {
+        let check = LeaseCheck::new(timeline, &horizons, &propagation, lease);
+        for &(call, op) in &lease.calls {
             let Some(is_alive) = says_alive(op) else { continue };
-            let is_bound = |(_, end)| binds(timeline, &horizons, lease, end, op);
-            let (before, from, cause) = if op.invoked > ended
-                && (timeline.one_order() || responded.is_some_and(is_bound))
-            {
-                let before = match responded {
-                    Some((_, end)) => {
-                        format!("{} had responded “{}”", end.server(), end.describe())
-                    }
-                    None => "a watcher had received the lease's expiry".to_owned(),
-                };
-                (before, ended, responded.map(|(end, _)| end))
-            } else if let Some(proof) = lease.last_proof(op.invoked)
-                && timers.as_ref().is_some_and(|timers| has_expired(timers, &horizons, *call, op))
-            {
-                let before =
-                    "the lease had expired at that server. It was last kept alive".to_owned();
-                (before, timeline.ops[proof].invoked, Some(proof))
-            } else {
-                excused += usize::from(op.invoked > ended);
-                continue;
-            };
-            result.add(is_alive.then(|| {
-                let server = op.server();
-                let response = op.describe();
-                let at = seconds(op.span().to);
-                let text = format!(
-                    "{server} responded “{response}” at {at}, but {before} at {}",
-                    seconds(from)
-                );
-                let span = Span { from, to: op.span().to };
-                let calls = cause.into_iter().chain([*call]);
-                Violation {
-                    culprit: Some(*call),
-                    ..Violation::new(lease.key_of(op), text, span, calls)
-                }
-            }));
+            match check.proof_of_end(call, op) {
+                Some(proof) if is_alive => result.add(Some(check.violation(call, proof))),
+                Some(_) => result.add(None),
+                None if check.report_before(op).is_some() => excused += 1,
+                None => {}
+            }
         }
     }
+
     result.untested_reason = Some(
         "no request reached a server that must have known of an expiry or a revocation".to_owned(),
     );
-    let left_out = || {
-        format!(
-            "not checked: {} that another server's timer may explain",
-            plural(excused, "request")
-        )
-    };
-    result.note = (excused > 0).then(left_out);
+    if excused > 0 {
+        let requests = plural(excused, "request");
+        result.note =
+            Some(format!("not checked: {requests} that another server's timer may explain"));
+    }
     result
+}
+
+/// A response or a watch event that says that a lease has expired or been revoked.
+#[derive(Clone, Copy)]
+struct EndReport {
+    at: u64,
+    /// The operation, or `None` for a watch event.
+    call: Option<OpIndex>,
+}
+
+/// The reason why a server had to know that a lease had ended.
+enum ProofOfEnd {
+    Reported(EndReport),
+    /// All timers had expired at the server. `last_alive` is the last operation that had created or
+    /// renewed the lease.
+    TimersExpired {
+        last_alive: OpIndex,
+    },
+}
+
+/// The evidence about the end of one lease.
+struct LeaseCheck<'t> {
+    timeline: &'t Timeline<'t>,
+    horizons: &'t Horizons<'t>,
+    lease: &'t UsedLease<'t>,
+    /// `None` with consensus.
+    timers: Option<LeaseTimers<'t>>,
+    first_report: Option<EndReport>,
+}
+
+impl<'t> LeaseCheck<'t> {
+    fn new(
+        timeline: &'t Timeline<'t>,
+        horizons: &'t Horizons<'t>,
+        propagation: &'t Propagation<'t>,
+        lease: &'t UsedLease<'t>,
+    ) -> Self {
+        let timers = if timeline.one_order() {
+            None
+        } else {
+            Some(LeaseTimers::of(timeline, propagation, lease))
+        };
+        Self { timeline, horizons, lease, timers, first_report: first_report(timeline, lease) }
+    }
+
+    /// Returns why the operation had to find the lease ended, or `None` if it did not have to.
+    fn proof_of_end(&self, call: OpIndex, op: &ClientOp) -> Option<ProofOfEnd> {
+        if let Some(report) = self.report_before(op)
+            && self.is_binding(report, op)
+        {
+            return Some(ProofOfEnd::Reported(report));
+        }
+
+        let last_alive = self.lease.last_proof(op.invoked)?;
+        if self.have_timers_expired(call, op) {
+            return Some(ProofOfEnd::TimersExpired { last_alive });
+        }
+        None
+    }
+
+    /// Returns the first report of the lease's end, if it arrived before the operation began.
+    fn report_before(&self, op: &ClientOp) -> Option<EndReport> {
+        self.first_report.filter(|report| report.at < op.invoked)
+    }
+
+    /// Returns whether a later operation must agree with the report.
+    fn is_binding(&self, report: EndReport, later: &ClientOp) -> bool {
+        let timeline = self.timeline;
+        if timeline.one_order() {
+            return true;
+        }
+
+        // Without consensus, a response binds only the server that has sent it.
+        let Some(call) = report.call else { return false };
+        let reporting = &timeline.ops[call];
+        let Some(node) = reporting.node else { return false };
+        if later.node != Some(node) {
+            return false;
+        }
+
+        // A revocation cancels only the timers that its server knows of (protocol A2), so a timer
+        // that arrives later revives the lease. The server's last view before the response must
+        // prove that the timers of all other servers had arrived.
+        let (view_before, _) = self.horizons.around(node, reporting.span());
+        for restart in self.lease.restarts() {
+            if restart.node == node || restart.span.from >= later.span().to {
+                continue;
+            }
+
+            // The view is dated by a later grant from the timer's server. If that server was killed
+            // in between, the grant says nothing about the timers of its earlier incarnation.
+            let known_until = view_before.map_or(0, |view| view.includes_of(restart.node));
+            let in_between = Span { from: restart.span.from, to: known_until };
+            if restart.span.to >= known_until || was_killed(timeline, restart.node, in_between) {
+                return false;
+            }
+        }
+
+        // A server that was killed has forgotten what it knew.
+        let (_, creation) = self.lease.calls[0];
+        !was_killed(timeline, node, Span { from: creation.invoked, to: later.span().to })
+    }
+
+    /// Returns whether all timers of the lease must have been inactive at the operation's server.
+    fn have_timers_expired(&self, call: OpIndex, op: &ClientOp) -> bool {
+        let Some(timers) = &self.timers else { return false };
+        let Some(node) = op.node else { return false };
+
+        // A revocation may still succeed, because it also cancels timers that are merely hidden.
+        if matches!(op.operation, Operation::Revoke { .. }) {
+            return false;
+        }
+
+        let (view_before, _) = self.horizons.around(node, op.span());
+        timers.are_over(node, op.span(), view_before, Some(call))
+    }
+
+    /// Describes an operation that found the lease alive despite the proof.
+    fn violation(&self, call: OpIndex, proof: ProofOfEnd) -> Violation {
+        let ops = &self.timeline.ops;
+        let from = match proof {
+            ProofOfEnd::Reported(report) => report.at,
+            ProofOfEnd::TimersExpired { last_alive } => ops[last_alive].invoked,
+        };
+        let (evidence, earlier_call) = match proof {
+            ProofOfEnd::Reported(EndReport { call: Some(end), .. }) => {
+                let text = format!("{} had responded “{}”", ops[end].server(), ops[end].describe());
+                (text, Some(end))
+            }
+            ProofOfEnd::Reported(EndReport { call: None, .. }) => {
+                ("a watcher had received the lease's expiry".to_owned(), None)
+            }
+            ProofOfEnd::TimersExpired { last_alive } => {
+                let text = "the lease had expired at that server. It was last kept alive";
+                (text.to_owned(), Some(last_alive))
+            }
+        };
+
+        let op = &ops[call];
+        let span = Span { from, to: op.span().to };
+        let text = format!(
+            "{} responded “{}” at {}, but {evidence} at {}",
+            op.server(),
+            op.describe(),
+            seconds(span.to),
+            seconds(span.from)
+        );
+        let calls = earlier_call.into_iter().chain([call]);
+        let violation = Violation::new(self.lease.key_of(op), text, span, calls);
+        Violation { culprit: Some(call), ..violation }
+    }
+}
+
+/// Returns the first response or watch event that reports the end of the lease.
+fn first_report(timeline: &Timeline, lease: &UsedLease) -> Option<EndReport> {
+    let response = lease.calls.iter().find(|(_, op)| says_ended(op));
+    let response = response.map(|(call, op)| EndReport { at: op.span().to, call: Some(*call) });
+
+    // Without consensus, a server notifies its watchers of an expiry while another server may still
+    // have a timer, so a watch event proves nothing.
+    if !timeline.one_order() {
+        return response;
+    }
+
+    let event = lease.expiries.first().map(|(event, _)| EndReport { at: event.time, call: None });
+    response.into_iter().chain(event).min_by_key(|report| report.at)
 }
 
 fn says_ended(op: &ClientOp) -> bool {
@@ -104,45 +241,6 @@ fn says_ended(op: &ClientOp) -> bool {
         Operation::KeepAlive { result: Some(KeepAliveResult::Ended), .. }
             | Operation::Revoke { result: Some(EndResult::Now | EndResult::Before), .. }
     )
-}
-
-/// Returns whether all timers of the lease must have been inactive at the operation's node.
-/// Revocations are exempt, because they also cancel timers that are merely hidden there.
-fn has_expired(timers: &LeaseTimers, horizons: &Horizons, call: OpIndex, op: &ClientOp) -> bool {
-    if matches!(op.operation, Operation::Revoke { .. }) {
-        return false;
-    }
-    op.node.is_some_and(|node| {
-        timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call))
-    })
-}
-
-/// Returns whether a later operation must observe the end of the lease in a system without
-/// consensus. A revocation cancels only the timers that its node knows of (protocol A2), so a timer
-/// that arrives later revives the lease.
-fn binds(
-    timeline: &Timeline,
-    horizons: &Horizons,
-    lease: &UsedLease,
-    end: &ClientOp,
-    later: &ClientOp,
-) -> bool {
-    let Some(node) = end.node.filter(|node| later.node == Some(*node)) else { return false };
-    let (before, _) = horizons.around(node, end.span());
-    let mut earlier =
-        lease.restarts().into_iter().filter(|restart| restart.span.from < later.span().to);
-    let knows_all = earlier.all(|restart| {
-        let heard = Span {
-            from: restart.span.from,
-            to: before.map_or(0, |view| view.includes_of(restart.node)),
-        };
-        // A grant from a later incarnation does not prove that the timers of an earlier incarnation
-        // have arrived.
-        restart.node == node
-            || (restart.span.to < heard.to && !was_killed(timeline, restart.node, heard))
-    });
-    knows_all
-        && !was_killed(timeline, node, Span { from: lease.calls[0].1.invoked, to: later.span().to })
 }
 
 #[cfg(test)]

@@ -1,4 +1,10 @@
 //! A list of members is a set.
+//!
+//! For example, `worker-1` joins a group at server 1, gets no response, and joins again at another
+//! server. It is a violation if a read of the group then returns `[worker-1, worker-1]`.
+//!
+//! Each response is judged on its own, so no delay or fault can make a correct system fail. The
+//! history stores a list as a set, and keeps the members that were repeated in the field `twice`.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
@@ -19,13 +25,16 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let mut result = GuaranteeResult::default();
     for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.acked().is_some()) {
         let Operation::Members { result: Some(list), .. } = op.operation else { continue };
-        // An empty list cannot violate the guarantee.
-        if !list.members.is_empty() {
-            result.add(list.twice.first().map(|member| {
-                let text =
-                    format!("the list at {} has {member} more than once", seconds(op.invoked));
-                Violation::of_call(timeline, call, text, [])
-            }));
+
+        // An empty list cannot violate the guarantee, so it is not a case.
+        if list.members.is_empty() {
+            continue;
+        }
+
+        result.cases += 1;
+        if let Some(member) = list.twice.first() {
+            let text = format!("the list at {} has {member} more than once", seconds(op.invoked));
+            result.violations.push(Violation::of_call(timeline, call, text, []));
         }
     }
     result

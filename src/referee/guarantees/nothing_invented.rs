@@ -1,4 +1,14 @@
 //! Every entry that a server shows was requested by a client.
+//!
+//! For example, a server rejects Bob's registration of `job-1`. It is a violation if a later lookup
+//! returns Bob as the owner, because no other request can have created that entry.
+//!
+//! The check works on *observations*: what a response, or a series of samples of one server's
+//! state, showed of one entry. A *look* is the period of one such response or sample.
+//!
+//! The check cannot accuse a correct system, because any request that may have taken effect is
+//! accepted as an explanation. The request only has to begin before the look ends. If its response
+//! was lost, it may explain any fencing token.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -23,38 +33,26 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
+
     let mut result = GuaranteeResult::default();
-    let mut tokens: HashMap<&str, OpIndex> = HashMap::new();
+    let mut issued_tokens = HashMap::new();
     for entry in observations.entries() {
-        // If a request explains the first observation of a grant, it also explains the later ones.
-        let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Observation> = BTreeMap::new();
-        for seen in &entry.observations {
-            let holder = match seen.shown {
-                Shown::Holder(owner, token) => Some((owner, token)),
-                Shown::Somebody => None,
-                Shown::Nobody | Shown::Not(_) | Shown::Ended(_) => continue,
-            };
-            let known = first.entry(holder).or_insert(seen);
-            if seen.first().to < known.first().to {
-                *known = seen;
+        // If a request explains the first observation of a holder, it also explains the later ones.
+        for (holder, seen) in first_observations(entry) {
+            if !is_explained(entry, seen) {
+                result.add(Some(invented_entry(timeline, entry, seen)));
+            } else if holder != Holder::Unnamed {
+                result.add(None);
             }
         }
-        for (holder, seen) in first {
-            let violation = unexplained(timeline, entry, seen);
-            if violation.is_some() || holder.is_some() {
-                result.add(violation);
-            }
-        }
+
+        // Fencing tokens must be unique across all entries, not only within one.
         if timeline.run.capabilities.tokens {
             for grant in &entry.grants {
-                let Some(token) = grant.token else { continue };
-                if let Some(other) = tokens.insert(token, grant.call) {
-                    let earlier = other.min(grant.call);
-                    let later = other.max(grant.call);
-                    let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
-                    let text =
-                        format!("fencing token {token} was issued twice: “{one}” and “{two}”");
-                    result.violations.push(Violation::of_call(timeline, later, text, [earlier]));
+                if let Some(token) = grant.token
+                    && let Some(other) = issued_tokens.insert(token, grant.call)
+                {
+                    result.violations.push(reissued_token(timeline, token, other, grant.call));
                 }
             }
         }
@@ -62,43 +60,97 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
-fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) -> Option<Violation> {
-    let look = seen.first();
-    if entry.candidates(seen.shown).iter().any(|grant| entry.grants[*grant].span.from <= look.to) {
-        return None;
+/// The holder of an entry, as far as an observation reveals it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Holder<'t> {
+    /// A successful deletion proves that the entry had a holder, but does not say which one.
+    Unnamed,
+    Named {
+        owner: &'t str,
+        token: Option<&'t str>,
+    },
+}
+
+/// Returns the earliest observation of each holder of the entry.
+fn first_observations<'t>(
+    entry: &'t EntryHistory<'t>,
+) -> BTreeMap<Holder<'t>, &'t Observation<'t>> {
+    let mut first = BTreeMap::new();
+    for seen in &entry.observations {
+        let holder = match seen.shown {
+            Shown::Holder(owner, token) => Holder::Named { owner, token },
+            Shown::Somebody => Holder::Unnamed,
+            Shown::Nobody | Shown::Not(_) | Shown::Ended(_) => continue,
+        };
+        let earliest = first.entry(holder).or_insert(seen);
+        if seen.first().to < earliest.first().to {
+            *earliest = seen;
+        }
     }
-    let owner = if let Shown::Holder(owner, _) = seen.shown { Some(owner) } else { entry.member };
-    let asks = |operation: &Operation| match (operation, entry.member) {
-        (Operation::Register { name, owner: asker, .. }, None) => {
-            name == entry.key && Some(asker.as_str()) == owner
-        }
-        (Operation::Join { group, member, .. }, Some(_)) => {
-            group == entry.key && Some(member.as_str()) == owner
-        }
-        _ => false,
+    first
+}
+
+/// Returns whether a request that matches the observation had begun by the end of its first look.
+fn is_explained(entry: &EntryHistory, seen: &Observation) -> bool {
+    let candidates = entry.candidates(seen.shown);
+    candidates.iter().any(|grant| entry.grants[*grant].span.from <= seen.first().to)
+}
+
+/// Describes an observation that no request explains.
+fn invented_entry(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) -> Violation {
+    let look = seen.first();
+    let shown = entry.report(timeline, seen, look);
+    let mut text = format!("{shown}, but no request can have created that entry");
+    let mut span = look;
+
+    // Mention the last attempt, because the system may have applied it despite its response.
+    let attempt = last_attempt(timeline, entry, seen);
+    if let Some(call) = attempt {
+        let op = &timeline.ops[call];
+        text += &format!("; the last attempt was “{}”", op.describe());
+        span = Span { from: op.invoked.min(look.from), to: look.to };
+    }
+
+    let calls = attempt.into_iter().chain(seen.call);
+    Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, calls) }
+}
+
+/// Returns the last request for the observed entry before the observation, whatever its outcome.
+fn last_attempt(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) -> Option<OpIndex> {
+    let holder = match seen.shown {
+        Shown::Holder(owner, _) => owner,
+        _ => entry.member?,
     };
-    let begun = &timeline.ops[..timeline.ops.partition_point(|op| op.invoked <= look.to)];
-    let asked = (0..begun.len())
-        .map(OpIndex)
-        .rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
-    let reason = match asked {
-        Some(call) => {
-            format!(
-                "no request can have created that entry; the last attempt was “{}”",
-                begun[call].describe()
-            )
+    let is_name = entry.member.is_none();
+
+    let begun = timeline.ops.partition_point(|op| op.invoked <= seen.first().to);
+    for call in (0..begun).rev().map(OpIndex) {
+        let is_attempt = match timeline.ops[call].operation {
+            Operation::Register { name, owner, .. } => {
+                is_name && name == entry.key && owner == holder
+            }
+            Operation::Join { group, member, .. } => {
+                !is_name && group == entry.key && member == holder
+            }
+            _ => false,
+        };
+        if is_attempt && Some(call) != seen.call {
+            return Some(call);
         }
-        None => "no request can have created that entry".to_owned(),
-    };
-    let text = format!("{}, but {reason}", entry.report(timeline, seen, look));
-    let span = Span {
-        from: asked.map_or(look.from, |call| begun[call].invoked.min(look.from)),
-        to: look.to,
-    };
-    Some(Violation {
-        culprit: seen.call,
-        ..Violation::new(entry.key, text, span, asked.into_iter().chain(seen.call))
-    })
+    }
+    None
+}
+
+/// Describes two requests that received the same fencing token, and blames the later one.
+fn reissued_token(timeline: &Timeline, token: &str, one: OpIndex, other: OpIndex) -> Violation {
+    let earlier = one.min(other);
+    let later = one.max(other);
+    let text = format!(
+        "fencing token {token} was issued twice: “{}” and “{}”",
+        timeline.ops[earlier].describe(),
+        timeline.ops[later].describe()
+    );
+    Violation::of_call(timeline, later, text, [earlier])
 }
 
 #[cfg(test)]

@@ -1,5 +1,22 @@
 //! Every server that knows a grant keeps it until it is deleted. This is checked throughout the
 //! run, not only at the end.
+//!
+//! For example, server 2 shows Alice as the owner of `job-1` at 3 s, and no owner at 4 s. That is a
+//! violation if the grant has no lease, and no other request has touched the name.
+//!
+//! The check uses these terms of `analysis::observations` and `analysis::knowledge`:
+//!
+//! - A *viewpoint* is a source that must be consistent with itself: one incarnation of a server or,
+//!   for totally ordered responses, the whole cluster.
+//! - An *observation* is what a response, or a series of samples of one server's state, showed of
+//!   one entry. A *look* is the period of one such response or sample.
+//! - A viewpoint *knows* a grant once it has acknowledged or shown the grant, or has had time to
+//!   learn of it.
+//!
+//! A loss is a look that lacks a grant that its viewpoint knew. The check cannot accuse a correct
+//! system, because it skips every look that has a possible *excuse*: a deletion may have reached
+//! the server, the lease may have expired there, or the grant may have lost a conflict with another
+//! owner's grant. A restarted server is a new viewpoint, which at first knows nothing.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -10,7 +27,6 @@ use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
 use crate::analysis::observations::{ObservationIndex, Observations, Shown, ViewpointIndex};
-use crate::analysis::ops::OpIndex;
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -31,143 +47,209 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
-    let records = timeline.reports.iter().flat_map(|report| report.records);
-    let losers = records.map(|record| (record.name.as_str(), record.loser.0.as_str())).collect();
-    let reporters = timeline.reports.iter().map(|report| report.node).collect::<HashSet<_>>();
-    let has_records = timeline.run.guarantees.records
-        && timeline.core().iter().all(|node| reporters.contains(node));
-    let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
+    let finder = LossFinder::new(timeline, &propagation);
+
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
     for entry in observations.entries() {
         let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
-        for grant in 0..entry.grants.len() {
-            match losses.find(&knowledge, grant) {
-                None if !losses.was_there_at_its_end(&knowledge, grant) => {
-                    unchecked += usize::from(entry.grants[grant].is_acked);
-                }
-                found => result.add(found.flatten()),
+        for (grant, request) in entry.grants.iter().enumerate() {
+            match finder.judge(&knowledge, grant) {
+                Fate::Lost(loss) => result.add(Some(violation(timeline, &knowledge, grant, loss))),
+                Fate::Kept => result.add(None),
+                Fate::Unchecked if request.is_acked => unchecked += 1,
+                Fate::Unchecked => {}
             }
         }
     }
-    result.note = (unchecked > 0).then(|| {
-        format!(
+
+    if unchecked > 0 {
+        result.note = Some(format!(
             "not checked: {} that may have been deleted before any server had to show them again",
             plural(unchecked, "write")
-        )
-    });
+        ));
+    }
     result
 }
 
+/// The outcome of checking one grant.
+enum Fate {
+    Lost(Loss),
+    /// Some server had to show the grant, and none lost it.
+    Kept,
+    /// No server had to show the grant at any look.
+    Unchecked,
+}
+
+/// A look that lacks a grant without an excuse.
+#[derive(Clone, Copy)]
+struct Loss {
+    viewpoint: ViewpointIndex,
+    /// The time from which the viewpoint knew the grant, with the reason.
+    known: KnownSince,
+    observation: ObservationIndex,
+    look: Span,
+}
+
+/// The facts of a run that are needed to judge any grant. In its methods, `grant` is an index into
+/// the grants of the entry that `knowledge` is about.
 struct LossFinder<'t> {
     timeline: &'t Timeline<'t>,
     propagation: &'t Propagation<'t>,
     /// The name and the losing owner of every conflict record.
-    losers: HashSet<(&'t str, &'t str)>,
-    /// True if the system keeps conflict records, and all of them are known.
-    has_records: bool,
+    recorded_losers: HashSet<(&'t str, &'t str)>,
+    /// True if the system keeps conflict records, and every server has reported its records.
+    has_all_records: bool,
 }
 
-impl LossFinder<'_> {
-    /// Finds the first evidence that the grant was lost. The outer `None` means that no server had
-    /// to show the grant.
-    fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
+impl<'t> LossFinder<'t> {
+    fn new(timeline: &'t Timeline<'t>, propagation: &'t Propagation<'t>) -> Self {
+        let mut recorded_losers = HashSet::new();
+        for record in timeline.reports.iter().flat_map(|report| report.records) {
+            let (owner, _) = &record.loser;
+            recorded_losers.insert((record.name.as_str(), owner.as_str()));
+        }
+
+        let reporters: HashSet<_> = timeline.reports.iter().map(|report| report.node).collect();
+        let has_all_records = timeline.run.guarantees.records
+            && timeline.core().iter().all(|node| reporters.contains(node));
+        Self { timeline, propagation, recorded_losers, has_all_records }
+    }
+
+    /// Examines the observations of every viewpoint that knew the grant, for the earliest loss.
+    fn judge(&self, knowledge: &Knowledge, grant: usize) -> Fate {
         let mut is_checked = false;
-        let mut first = None::<(Span, ViewpointIndex, KnownSince, ObservationIndex)>;
-        let mut excused: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (viewpoint, known) in knowledge.known(grant) {
-            for (at, seen) in knowledge.seen_by(*viewpoint) {
+        let mut first_loss: Option<Loss> = None;
+        // The time from which each server has an excuse is costly to compute, so it is cached.
+        let mut excused_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+
+        for (&viewpoint, &known) in knowledge.known(grant) {
+            for (observation, seen) in knowledge.seen_by(viewpoint) {
                 let Some(look) = seen.after(known.at) else { continue };
-                let lacks = knowledge.lacks(grant, seen);
-                let excused = match seen.shown {
+                let lacks_grant = knowledge.lacks(grant, seen);
+
+                // Skip the look if a deletion or the lease may excuse it.
+                let excused_from = match seen.shown {
+                    // This is the response to a deletion, which cannot be its own excuse.
                     Shown::Somebody => knowledge.excused_from(grant, seen.node, seen.call),
-                    Shown::Not(_) | Shown::Ended(_) if !lacks => continue,
-                    _ => *excused
+                    // The response is about another grant's fencing token.
+                    Shown::Not(_) | Shown::Ended(_) if !lacks_grant => continue,
+                    _ => *excused_by_node
                         .entry(seen.node)
                         .or_insert_with(|| knowledge.excused_from(grant, seen.node, None)),
                 };
-                if look.to >= excused || (is_checked && !lacks) {
+                if look.to >= excused_from {
                     continue;
                 }
-                if self.may_have_lost(knowledge, grant, seen.node, look.to, seen.is_own) {
+
+                // Once the grant counts as checked, only a loss can change the outcome.
+                if is_checked && !lacks_grant {
+                    continue;
+                }
+                let viewer = Viewer { node: seen.node, at: look.to, is_own_state: seen.is_own };
+                if self.may_have_lost_conflict(knowledge, grant, viewer) {
                     continue;
                 }
                 is_checked = true;
-                if lacks
-                    && !knowledge.may_be_shadowed(grant, at, look)
-                    && first.is_none_or(|first| look < first.0)
-                {
-                    first = Some((look, *viewpoint, *known, at));
+
+                // A server that shows a competitor with a better claim may still have the grant.
+                let is_loss = lacks_grant && !knowledge.may_be_shadowed(grant, observation, look);
+                if is_loss && first_loss.is_none_or(|first| look < first.look) {
+                    first_loss = Some(Loss { viewpoint, known, observation, look });
                 }
             }
         }
-        is_checked.then(|| {
-            let (look, viewpoint, known, at) = first?;
-            let entry = knowledge.entry;
-            let (reason, from) = knowledge.reason(viewpoint, known);
-            let seen = &entry.observations[at];
-            let grant_text = entry.describe(grant);
-            let shown = entry.report(self.timeline, seen, look);
-            let text =
-                format!("{reason}, yet {shown}, although nothing can have deleted {grant_text}");
-            let mut calls: Vec<OpIndex> =
-                [Some(entry.grants[grant].call), knowledge.call_of(known), seen.call]
-                    .into_iter()
-                    .flatten()
-                    .collect();
-            calls.dedup();
-            Some(Violation {
-                culprit: seen.call,
-                ..Violation::new(entry.key, text, Span { from, to: look.to }, calls)
-            })
-        })
+
+        match first_loss {
+            Some(loss) => Fate::Lost(loss),
+            None if is_checked || self.was_kept_until_deleted(knowledge, grant) => Fate::Kept,
+            None => Fate::Unchecked,
+        }
     }
 
     /// Returns whether a viewpoint that knew the grant deleted it by its fencing token. If the
     /// grant had been lost, the response would have been "already deleted".
-    fn was_there_at_its_end(&self, knowledge: &Knowledge, grant: usize) -> bool {
+    fn was_kept_until_deleted(&self, knowledge: &Knowledge, grant: usize) -> bool {
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
-        knowledge
-            .entry
-            .ends
-            .iter()
-            .filter(|end| end.acked.is_some() && end.target == EndTarget::Token(token))
-            .any(|end| {
-                let known = knowledge
-                    .viewpoint_of(end)
-                    .and_then(|viewpoint| knowledge.known(grant).get(&viewpoint));
-                known.is_some_and(|known| known.at < end.span.from)
-                    && end.span.to < knowledge.excused_from(grant, end.node, Some(end.call))
-                    && !self.may_have_lost(knowledge, grant, end.node, end.span.to, true)
-            })
+        for deletion in &knowledge.entry.ends {
+            if deletion.acked.is_none() || deletion.target != EndTarget::Token(token) {
+                continue;
+            }
+            let Some(viewpoint) = knowledge.viewpoint_of(deletion) else { continue };
+            let Some(known) = knowledge.known(grant).get(&viewpoint) else { continue };
+
+            // The response tests the server only if the server had no excuse to lack the grant.
+            let viewer = Viewer { node: deletion.node, at: deletion.span.to, is_own_state: true };
+            if known.at < deletion.span.from
+                && viewer.at < knowledge.excused_from(grant, viewer.node, Some(deletion.call))
+                && !self.may_have_lost_conflict(knowledge, grant, viewer)
+            {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns whether the node may have learnt by `at` that the grant lost a conflict. A conflict
-    /// leaves a record, so a competing grant without a record is an excuse only if the record may
-    /// have been lost too.
-    fn may_have_lost(
-        &self,
-        knowledge: &Knowledge,
-        grant: usize,
-        node: NodeId,
-        at: u64,
-        is_own: bool,
-    ) -> bool {
-        let made = &knowledge.entry.grants[grant];
-        let mut competitors = knowledge.competitors(grant, node, at).peekable();
+    /// Returns whether the viewer may have learnt that the grant lost a conflict.
+    fn may_have_lost_conflict(&self, knowledge: &Knowledge, grant: usize, viewer: Viewer) -> bool {
+        let mut competitors = knowledge.competitors(grant, viewer.node, viewer.at).peekable();
         if competitors.peek().is_none() {
             return false;
         }
-        let keeps = |other: &NodeId| {
-            (is_own && *other != node) || self.propagation.kept_until(*other, at) == u64::MAX
-        };
-        let is_record_kept =
-            || self.has_records && self.timeline.run.header.nodes.iter().all(keeps);
-        self.losers.contains(&(knowledge.entry.key, made.owner))
-            || (!is_record_kept()
-                && competitors
-                    .any(|competitor| !knowledge.is_gone_everywhere(competitor, made.span.from)))
+
+        // A conflict leaves a record. Without a record, a competitor is an excuse only if the
+        // record may have been lost too.
+        let request = &knowledge.entry.grants[grant];
+        if self.recorded_losers.contains(&(knowledge.entry.key, request.owner)) {
+            return true;
+        }
+        if self.would_record_survive(viewer) {
+            return false;
+        }
+
+        // A competitor that was deleted everywhere before the grant was requested never met it.
+        competitors.any(|competitor| !knowledge.is_gone_everywhere(competitor, request.span.from))
     }
+
+    /// Returns whether a conflict record behind the viewer's state would be reported at the end.
+    fn would_record_survive(&self, viewer: Viewer) -> bool {
+        if !self.has_all_records {
+            return false;
+        }
+
+        // The record is at the viewer's own server, unless that server may have consulted others.
+        let nodes = self.timeline.run.header.nodes.iter();
+        let mut sources = nodes.filter(|node| **node == viewer.node || !viewer.is_own_state);
+        sources.all(|node| self.propagation.kept_until(*node, viewer.at) == u64::MAX)
+    }
+}
+
+/// A server at the end of a look.
+#[derive(Clone, Copy)]
+struct Viewer {
+    node: NodeId,
+    at: u64,
+    /// False if the server's response may include data from other servers.
+    is_own_state: bool,
+}
+
+fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, loss: Loss) -> Violation {
+    let entry = knowledge.entry;
+    let seen = &entry.observations[loss.observation];
+
+    let (why_known, from) = knowledge.reason(loss.viewpoint, loss.known);
+    let shown = entry.report(timeline, seen, loss.look);
+    let lost = entry.describe(grant);
+    let text = format!("{why_known}, yet {shown}, although nothing can have deleted {lost}");
+
+    // The viewpoint often knows the grant from the very request that created it.
+    let mut calls = vec![entry.grants[grant].call];
+    calls.extend(knowledge.call_of(loss.known));
+    calls.extend(seen.call);
+    calls.dedup();
+
+    let span = Span { from, to: loss.look.to };
+    Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, calls) }
 }
 
 #[cfg(test)]

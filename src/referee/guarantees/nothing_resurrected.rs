@@ -1,4 +1,22 @@
 //! A deleted grant stays deleted on every server that knows of the deletion.
+//!
+//! For example, server 1 acknowledges at 3 s that Alice's grant of `job-1`, with fencing token 7,
+//! is deleted. It is a violation if the same server shows `job-1` with fencing token 7 at 9 s.
+//!
+//! The check uses these terms of `analysis::observations` and `analysis::knowledge`:
+//!
+//! - A *viewpoint* is a source that must be consistent with itself: one incarnation of a server or,
+//!   for totally ordered responses, the whole cluster.
+//! - An *observation* is what a response, or a series of samples of one server's state, showed of
+//!   one entry. A *look* is the period of one such response or sample.
+//! - A grant is *gone* at a viewpoint that has deleted or dropped it, or has had time to learn of
+//!   its deletion. A grant that may merely be hidden, by its lease or by a competitor, is not gone.
+//!
+//! The check cannot accuse a correct system. A server that lags or is partitioned away may keep
+//! showing a deleted grant, because the grant is not yet gone there. And a look is a violation only
+//! if every grant that could explain it is gone, so an entry may be created again.
+//!
+//! Throughout this file, `grant` is an index into the grants of one entry.
 
 use std::collections::BTreeMap;
 
@@ -25,66 +43,78 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// An observation that can only be explained by grants that its viewpoint has already deleted.
-struct Reappearance {
-    viewpoint: ViewpointIndex,
-    observation: ObservationIndex,
-    look: Span,
-    gone: KnownSince,
-}
-
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
+
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
     for entry in observations.entries() {
         let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
-        let reappearances = reappearances(&knowledge);
+        let reappearances = first_reappearances(&knowledge);
         for grant in 0..entry.grants.len() {
-            let reappearance = reappearances
-                .get(&grant)
-                .map(|reappearance| violation(timeline, &knowledge, grant, reappearance));
-            match reappearance.or_else(|| ended_again(timeline, &knowledge, grant)) {
-                found @ Some(_) => result.add(found),
-                None if would_be_seen(&knowledge, grant) => result.add(None),
-                None => unchecked += usize::from(!knowledge.gone(grant).is_empty()),
+            if let Some(reappearance) = reappearances.get(&grant) {
+                result.add(Some(reappearance.violation(timeline, &knowledge, grant)));
+            } else if let Some(violation) = find_second_deletion(timeline, &knowledge, grant) {
+                result.add(Some(violation));
+            } else if would_reappearance_be_seen(&knowledge, grant) {
+                result.add(None);
+            } else if !knowledge.gone(grant).is_empty() {
+                unchecked += 1;
             }
         }
     }
-    result.note = (unchecked > 0).then(|| {
-        format!(
+
+    if unchecked > 0 {
+        result.note = Some(format!(
             "not checked: {} after which the entry was never read, or may have been created again",
             plural(unchecked, "deletion")
-        )
-    });
+        ));
+    }
     result
 }
 
-/// Returns the first reappearance of each grant. Member lists have no fencing tokens, so a member's
-/// reappearance is attributed to its most recently deleted grant.
-fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
+/// Returns the first reappearance of each grant that has one.
+///
+/// An observation may match several grants, its *candidates*, because lists of members have no
+/// fencing tokens. Suppose that a member joins at 1 s, is gone at 2 s, and asks to join again at
+/// 5 s. A look that shows the member is then a reappearance only if it lies between 2 s and 5 s, or
+/// after both grants are gone. It is attributed to the grant that was the last to go.
+fn first_reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     let entry = knowledge.entry;
     let mut first = BTreeMap::<usize, Reappearance>::new();
     for (observation, seen) in entry.indexed_observations() {
         let Some(viewpoint) = seen.viewpoint else { continue };
+
+        // The candidates are in the order of their requests. One that is never gone explains every
+        // look from its request on.
         let candidates = knowledge.candidates(observation);
-        let mut last: Option<(usize, KnownSince)> = None;
-        for (nth, grant) in candidates.iter().enumerate() {
-            let Some(gone) = knowledge.gone(*grant).get(&viewpoint) else { break };
-            let (grant, gone) =
-                last.filter(|(_, last)| last.at > gone.at).unwrap_or((*grant, *gone));
-            last = Some((grant, gone));
-            let next =
-                candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
-            let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
-            // If nothing can have deleted the grant, two servers merely differ about it.
-            if let Basis::Observation(without, at) = gone.basis
-                && entry.observations[without].node != seen.node
-                && at.to < knowledge.excused_from(grant, seen.node, None)
+        let mut last_to_go: Option<(usize, KnownSince)> = None;
+        for (position, &candidate) in candidates.iter().enumerate() {
+            let Some(&candidate_gone) = knowledge.gone(candidate).get(&viewpoint) else { break };
+            let (grant, gone) = match last_to_go {
+                Some((grant, gone)) if gone.at > candidate_gone.at => (grant, gone),
+                _ => (candidate, candidate_gone),
+            };
+            last_to_go = Some((grant, gone));
+
+            // Find a look after all candidates so far were gone, and before the next was requested.
+            let next = candidates.get(position + 1);
+            let next_requested = next.map_or(u64::MAX, |next| entry.grants[*next].span.from);
+            let Some(look) = seen.after(gone.at) else { continue };
+            if look.to >= next_requested {
+                continue;
+            }
+
+            // The grant may count as gone only because another server lacked it. If nothing can
+            // have deleted the grant, the two servers merely differ about it.
+            if let Basis::Observation(absence, absence_look) = gone.basis
+                && entry.observations[absence].node != seen.node
+                && absence_look.to < knowledge.excused_from(grant, seen.node, None)
             {
                 continue;
             }
+
             if first.get(&grant).is_none_or(|first| look < first.look) {
                 first.insert(grant, Reappearance { viewpoint, observation, look, gone });
             }
@@ -93,93 +123,123 @@ fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     first
 }
 
-/// Finds a successful deletion of the grant at a node that had already seen it deleted. Leased
-/// grants are exempt, because an expired grant may stay hidden until it is garbage-collected.
-fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
-    let entry = knowledge.entry;
-    let made = &knowledge.entry.grants[grant];
-    if made.lease.is_some() {
-        return None;
+/// A look that only grants that are gone at its viewpoint can explain.
+struct Reappearance {
+    viewpoint: ViewpointIndex,
+    observation: ObservationIndex,
+    look: Span,
+    /// The time from which the grant was gone at the viewpoint, with the reason.
+    gone: KnownSince,
+}
+
+impl Reappearance {
+    fn violation(&self, timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Violation {
+        let entry = knowledge.entry;
+        let seen = &entry.observations[self.observation];
+
+        // A server that knew the grant only by a deadline may never have had it before.
+        let known = knowledge.known(grant).get(&self.viewpoint);
+        let may_be_late = known.is_some_and(|known| matches!(known.basis, Basis::Due(_)));
+
+        let subject = entry.describe(grant);
+        let (why_gone, from) = knowledge.reason(self.viewpoint, self.gone);
+        let shown = entry.report(timeline, seen, self.look);
+        let text = match self.gone.basis {
+            Basis::Observation(..) if may_be_late => format!(
+                "{subject} arrived too late, or disappeared and came back: {why_gone}, and then \
+                 {shown}"
+            ),
+            Basis::Observation(..) => {
+                format!("{subject} disappeared and came back: {why_gone}, and then {shown}")
+            }
+            Basis::Acknowledged(_) | Basis::Due(_) => {
+                format!("{subject} had been deleted: {why_gone}, yet {shown}")
+            }
+        };
+
+        let mut calls = vec![entry.grants[grant].call];
+        calls.extend(knowledge.call_of(self.gone));
+        calls.extend(seen.call);
+
+        let span = Span { from, to: self.look.to };
+        Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, calls) }
     }
-    let target = EndTarget::Token(made.token?);
-    entry.ends.iter().filter(|end| end.acked.is_some() && end.target == target).find_map(|end| {
-        let viewpoint = knowledge.viewpoint_of(end).filter(|viewpoint| *viewpoint != CLUSTER)?;
-        let known = knowledge.known(grant).get(&viewpoint)?;
-        let gone = knowledge.gone(grant).get(&viewpoint)?;
-        (known.at.max(gone.at) < end.span.from).then(|| {
-            let (reason, _) = knowledge.reason(viewpoint, *gone);
-            let op = &timeline.ops[end.call];
-            let again = format!(
-                "{} responded “{}” at {}",
-                op.server(),
-                op.describe(),
-                seconds(end.span.to)
-            );
-            let text =
-                format!("{} was deleted twice: {reason}, and then {again}", entry.describe(grant));
-            Violation::of_call(
-                timeline,
-                end.call,
-                text,
-                [made.call].into_iter().chain(knowledge.call_of(*gone)),
-            )
-        })
-    })
 }
 
-/// Returns whether some observation would have been a violation, had it shown the grant.
-fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
-    let entry = knowledge.entry;
-    knowledge.gone(grant).iter().any(|(viewpoint, gone)| {
-        let looks = knowledge
-            .seen_by(*viewpoint)
-            .filter(|(_, seen)| matches!(seen.shown, Shown::Nobody | Shown::Holder(..)));
-        looks.flat_map(|(_, seen)| [seen.after(gone.at), Some(seen.last())]).flatten().any(|look| {
-            let explains = |other: usize| {
-                entry.grants[other].span.from <= look.to
-                    && !knowledge.is_gone(other, *viewpoint, look.from)
-            };
-            gone.at < look.from
-                && (entry.member.is_none() || !(0..entry.grants.len()).any(explains))
-        })
-    })
-}
-
-fn violation(
+/// Finds a successful deletion at a server where the grant was already gone. The grant must have
+/// come back in between, even if no look has shown it.
+fn find_second_deletion(
     timeline: &Timeline,
     knowledge: &Knowledge,
     grant: usize,
-    reappearance: &Reappearance,
-) -> Violation {
+) -> Option<Violation> {
     let entry = knowledge.entry;
-    let (reason, from) = knowledge.reason(reappearance.viewpoint, reappearance.gone);
-    let seen = &entry.observations[reappearance.observation];
-    let shown = entry.report(timeline, seen, reappearance.look);
-    let known = knowledge.known(grant).get(&reappearance.viewpoint);
-    // A server that knew the grant only by a deadline may never have had it before.
-    let may_be_late = known.is_some_and(|known| matches!(known.basis, Basis::Due(_)));
-    let text = match reappearance.gone.basis {
-        Basis::Observation(..) if may_be_late => format!(
-            "{} arrived too late, or disappeared and came back: {reason}, and then {shown}",
-            entry.describe(grant)
-        ),
-        Basis::Observation(..) => {
-            format!(
-                "{} disappeared and came back: {reason}, and then {shown}",
-                entry.describe(grant)
-            )
-        }
-        Basis::Acknowledged(_) | Basis::Due(_) => {
-            format!("{} had been deleted: {reason}, yet {shown}", entry.describe(grant))
-        }
-    };
-    let calls = [Some(entry.grants[grant].call), knowledge.call_of(reappearance.gone), seen.call]
-        .into_iter()
-        .flatten();
-    Violation {
-        culprit: seen.call,
-        ..Violation::new(entry.key, text, Span { from, to: reappearance.look.to }, calls)
+    let request = &entry.grants[grant];
+    let token = request.token?;
+
+    // An expired grant may stay hidden until it is garbage-collected, and can still be deleted.
+    if request.lease.is_some() {
+        return None;
     }
+
+    for deletion in &entry.ends {
+        if deletion.acked.is_none() || deletion.target != EndTarget::Token(token) {
+            continue;
+        }
+
+        // A single server must have known the grant, and seen it go, before the deletion began.
+        let Some(viewpoint) = knowledge.viewpoint_of(deletion) else { continue };
+        let Some(known) = knowledge.known(grant).get(&viewpoint) else { continue };
+        let Some(&gone) = knowledge.gone(grant).get(&viewpoint) else { continue };
+        if viewpoint == CLUSTER || known.at.max(gone.at) >= deletion.span.from {
+            continue;
+        }
+
+        let (why_gone, _) = knowledge.reason(viewpoint, gone);
+        let op = &timeline.ops[deletion.call];
+        let text = format!(
+            "{} was deleted twice: {why_gone}, and then {} responded “{}” at {}",
+            entry.describe(grant),
+            op.server(),
+            op.describe(),
+            seconds(deletion.span.to)
+        );
+        let earlier_calls = [request.call].into_iter().chain(knowledge.call_of(gone));
+        return Some(Violation::of_call(timeline, deletion.call, text, earlier_calls));
+    }
+    None
+}
+
+/// Returns whether some look would have been a violation, had it shown the grant. Only then does
+/// the grant count as a case.
+fn would_reappearance_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
+    let is_name = knowledge.entry.member.is_none();
+    for (&viewpoint, gone) in knowledge.gone(grant) {
+        for (_, seen) in knowledge.seen_by(viewpoint) {
+            // Other observations do not reveal who holds the entry.
+            if !matches!(seen.shown, Shown::Nobody | Shown::Holder(..)) {
+                continue;
+            }
+
+            // A member has no fencing token, so any other grant of the member would explain the
+            // look. Such a grant may begin or end within the observation, so try both ends.
+            for look in seen.after(gone.at).into_iter().chain([seen.last()]) {
+                if gone.at < look.from
+                    && (is_name || !may_any_grant_exist(knowledge, viewpoint, look))
+                {
+                    return true;
+                }
+            }
+        }
+    }
+    false
+}
+
+/// Returns whether some grant of the entry had been requested, and was not yet gone, at the look.
+fn may_any_grant_exist(knowledge: &Knowledge, viewpoint: ViewpointIndex, look: Span) -> bool {
+    knowledge.entry.grants.iter().enumerate().any(|(grant, request)| {
+        request.span.from <= look.to && !knowledge.is_gone(grant, viewpoint, look.from)
+    })
 }
 
 #[cfg(test)]

@@ -1,14 +1,22 @@
-//! Two clients are never both certain, from the responses that they have received, that they hold
-//! the same lock. A client that cannot reach the registry stops being certain when its lease may
-//! have expired.
+//! Two clients are never both sure, from the responses that they have received, that they hold the
+//! same name. Locks depend on this guarantee.
+//!
+//! For example, Alice owns `job-1` under a lease with a TTL of 5 s. Her last acknowledged
+//! keep-alive was sent at 10 s, so she is sure of the name until 15 s, even if she can no longer
+//! reach any server. It is a violation if Bob is granted `job-1` at 14 s.
+//!
+//! The check cannot accuse a correct system, because it takes the shortest periods that the history
+//! allows. A client is sure only from the arrival of its response. It stops being sure as soon as
+//! any client sends a request that may release the name, and it counts the TTL from when it sent a
+//! keep-alive, which is before any server can have restarted the TTL.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::applications::{ApplicationLog, DoubleHold};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
-use crate::analysis::leased;
+use crate::analysis::leased::{self, UsedLease};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{seconds, servers};
 use crate::shared::history::Operation;
@@ -29,60 +37,104 @@ pub const GUARANTEE: Guarantee = Guarantee {
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let leases = leased::all(timeline);
-    let mut responses: HashMap<&str, Vec<(&str, u64)>> = HashMap::new();
-    for op in &timeline.ops {
-        if let (Operation::Register { name, owner, .. }, Some(acked)) = (op.operation, op.acked()) {
-            responses.entry(name).or_default().push((owner, acked));
-        }
-    }
+    let attempts_by_name = attempts_by_name(timeline);
+
     let mut result = GuaranteeResult::default();
     for name in timeline.names.keys() {
-        let grants = timeline.names.of(name).iter();
-        let sure: Vec<_> =
-            grants.map(|grant| (grant, leased::certain(timeline, &leases, grant))).collect();
-        for (at, (grant, spans)) in sure.iter().enumerate() {
-            let mut competitors =
-                sure[at + 1..].iter().filter(|(competitor, _)| competitor.owner != grant.owner);
-            let overlap = competitors.find_map(|(competitor, others)| {
-                Some((
-                    *competitor,
-                    spans
-                        .iter()
-                        .find_map(|span| others.iter().find_map(|other| span.meet(*other)))?,
-                ))
-            });
-            let challenges = |(owner, acked): &(&str, u64)| {
-                *owner != grant.owner && spans.iter().any(|span| span.touches(Span::at(*acked)))
-            };
-            if overlap.is_none()
-                && !responses.get(name).is_some_and(|responses| responses.iter().any(challenges))
-            {
-                continue;
+        let attempts = attempts_by_name.get(name).map(Vec::as_slice).unwrap_or_default();
+        let mut claims = Vec::new();
+        for grant in timeline.names.of(name) {
+            claims.push(Claim { grant, sure: leased::certain(timeline, &leases, grant) });
+        }
+
+        // A claim that nobody has challenged could not have been violated, so it is not a case.
+        for (position, claim) in claims.iter().enumerate() {
+            if let Some(overlap) = claim.first_overlap(&claims[position + 1..]) {
+                result.add(Some(both_sure(&leases, claim.grant, overlap)));
+            } else if attempts.iter().any(|attempt| claim.is_challenged_by(attempt)) {
+                result.add(None);
             }
-            result.add(overlap.map(|(competitor, both)| {
-                let proof = |grant: &AckedGrant| leases.get(grant.lease?)?.last_proof(both.from);
-                let calls = [grant.op, competitor.op]
-                    .into_iter()
-                    .chain(proof(grant))
-                    .chain(proof(competitor));
-                let from = seconds(both.from);
-                let to = seconds(both.to);
-                let text = format!(
-                    "{} and {} were both sure that they owned the name from {from} to {to}",
-                    grant.owner, competitor.owner
-                );
-                Violation::new(name, text, both, calls)
-            }));
         }
     }
 
-    // The history lacks the requests of the applications, but has the terms of their locks.
+    // Some runs also have applications that take locks through a client library. The history lacks
+    // their requests, but has the periods in which they held each lock.
     if let Some(log) = ApplicationLog::of(timeline) {
         for hold in log.double_holds(timeline) {
             result.add(Some(held_twice(hold)));
         }
     }
     result
+}
+
+/// A grant, with the periods in which its owner was sure of it.
+struct Claim<'t> {
+    grant: &'t AckedGrant<'t>,
+    sure: Vec<Span>,
+}
+
+/// A period in which another owner was sure of the same name.
+struct Overlap<'t> {
+    competitor: &'t AckedGrant<'t>,
+    span: Span,
+}
+
+/// A registration that got a response, whether or not the name was granted.
+struct Attempt<'t> {
+    owner: &'t str,
+    responded: u64,
+}
+
+impl<'t> Claim<'t> {
+    fn first_overlap(&self, others: &[Claim<'t>]) -> Option<Overlap<'t>> {
+        for other in others.iter().filter(|other| other.grant.owner != self.grant.owner) {
+            for own_span in &self.sure {
+                if let Some(span) = other.sure.iter().find_map(|span| own_span.meet(*span)) {
+                    return Some(Overlap { competitor: other.grant, span });
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns whether the attempt is another owner's, and ended while this owner was sure.
+    fn is_challenged_by(&self, attempt: &Attempt) -> bool {
+        attempt.owner != self.grant.owner
+            && self.sure.iter().any(|span| span.touches(Span::at(attempt.responded)))
+    }
+}
+
+fn attempts_by_name<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<Attempt<'t>>> {
+    let mut attempts: HashMap<&str, Vec<Attempt>> = HashMap::new();
+    for op in &timeline.ops {
+        if let Operation::Register { name, owner, .. } = op.operation
+            && let Some(responded) = op.acked()
+        {
+            attempts.entry(name).or_default().push(Attempt { owner, responded });
+        }
+    }
+    attempts
+}
+
+fn both_sure(
+    leases: &BTreeMap<&str, UsedLease>,
+    grant: &AckedGrant,
+    Overlap { competitor, span }: Overlap,
+) -> Violation {
+    let text = format!(
+        "{} and {} were both sure that they owned the name from {} to {}",
+        grant.owner,
+        competitor.owner,
+        seconds(span.from),
+        seconds(span.to)
+    );
+
+    // The evidence includes the response that had last assured each owner of its lease.
+    let mut calls = vec![grant.op, competitor.op];
+    for id in [grant.lease, competitor.lease].into_iter().flatten() {
+        calls.extend(leases.get(id).and_then(|lease| lease.last_proof(span.from)));
+    }
+    Violation::new(grant.key, text, span, calls)
 }
 
 fn held_twice(DoubleHold { lock, homes, span }: DoubleHold) -> Violation {

@@ -1,7 +1,19 @@
 //! A name never has two owners at the same time.
+//!
+//! For example, Alice is granted `job-1` at 1 s, without a lease, and nobody releases the name. It
+//! is a violation if Bob is granted `job-1` at 2 s, or if one server shows Alice as the owner while
+//! another server shows Bob.
+//!
+//! The check cannot accuse a correct system, because an owner counts only until the first request
+//! that may release the name is sent, or until its lease may have expired. A server that lags and
+//! still shows a former owner is therefore not a violation.
+//!
+//! `analysis::owners` finds the periods with two owners, which the report also uses for its
+//! figures. This file turns each period into a violation.
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms};
+use crate::analysis::ops::OpIndex;
 use crate::analysis::owners::{self, Duplicate};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -18,30 +30,39 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let found = owners::find_duplicates(timeline);
-    GuaranteeResult::new(
-        found.checked,
-        found.list.iter().map(|duplicate| violation(timeline, duplicate)).collect(),
-    )
+    let duplicates = owners::find_duplicates(timeline);
+    let violations = duplicates.list.iter().map(|duplicate| violation(timeline, duplicate));
+    GuaranteeResult::new(duplicates.checked, violations.collect())
 }
 
 fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
     let Span { from, to } = duplicate.span;
-    let grants = timeline.names.of(&duplicate.name).iter();
-    let held = grants.filter(|grant| duplicate.owners.contains(grant.owner) && grant.acked <= to);
-    let mut calls = Vec::new();
-    for grant in held.filter(|grant| timeline.names.given_up_at(grant).is_none_or(|at| at >= from))
-    {
-        calls.push(grant.op);
-        calls.extend(
-            timeline.names.endings_of(grant).min_by_key(|end| end.span.from).map(|end| end.call),
-        );
-    }
     let owners = duplicate.owners.iter().map(String::as_str).collect::<Vec<_>>().join(" and ");
     let how = if duplicate.seen_by_clients { "held the name" } else { "were shown as its owners" };
     let text =
         format!("{owners} {how} concurrently for {:.1} ms from {}", ms(to - from), seconds(from));
-    Violation::new(&duplicate.name, text, duplicate.span, calls)
+    Violation::new(&duplicate.name, text, duplicate.span, evidence(timeline, duplicate))
+}
+
+/// Returns the request of each grant that was held during the period, and the first request that
+/// may have released that grant.
+fn evidence(timeline: &Timeline, duplicate: &Duplicate) -> Vec<OpIndex> {
+    let names = &timeline.names;
+    let mut calls = Vec::new();
+    for grant in names.of(&duplicate.name) {
+        let was_held = duplicate.owners.contains(grant.owner)
+            && grant.acked <= duplicate.span.to
+            && names.given_up_at(grant).is_none_or(|at| at >= duplicate.span.from);
+        if !was_held {
+            continue;
+        }
+
+        calls.push(grant.op);
+        if let Some(release) = names.endings_of(grant).min_by_key(|end| end.span.from) {
+            calls.push(release.call);
+        }
+    }
+    calls
 }
 
 #[cfg(test)]

@@ -1,13 +1,25 @@
-//! Every node serves requests while no fault is active, and so must recover after each fault.
+//! Every server serves requests while no fault is active, and so must recover after each fault.
+//!
+//! For example, a partition heals at 10 s. It is a violation if server 3 still fails every write
+//! from then until 20 s, or if a server that was killed exits when it is restarted.
+//!
+//! The check looks for *outages*: series of reads, or of writes, that all fail at one server while
+//! no fault is active. Reads and writes are tracked apart, so that a server that still serves reads
+//! cannot hide that its writes fail.
+//!
+//! The check cannot accuse a system that recovers within its own bounds. An outage is a violation
+//! only if it outlasts both the convergence time and the time for an election, not counting stalls
+//! of the referee's machine. Any success, and any fault, ends the outage.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::connectivity;
 use crate::analysis::faults::{Span, TRIED_NS, ns};
-use crate::analysis::ops::{OpIndex, OpOutcome};
+use crate::analysis::ops::{ClientOp, OpIndex, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::shared::history::Side;
@@ -27,93 +39,148 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 /// Minimum number of failed requests that counts as an outage. Fewer may be bad luck.
-const CALLS_MIN: usize = 3;
-
-/// Consecutive reads, or consecutive writes, that failed at one node while no fault was active.
-struct Outage {
-    span: Span,
-    calls: Vec<OpIndex>,
-}
+const FAILURES_MIN: usize = 3;
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let bounds = timeline.run.bounds;
     let limit = bounds.convergence.max(bounds.election);
-    let lasts = |outage: &Outage, bound| {
-        let last = outage.calls.last().map_or(0, |call| timeline.ops[*call].invoked);
-        outage.calls.len() >= CALLS_MIN && last > timeline.stalls.after(outage.span.from, ns(bound))
-    };
-    // Keyed by node, and by whether the operations are writes.
-    let mut open: BTreeMap<(NodeId, bool), Outage> = BTreeMap::new();
-    let mut called = BTreeSet::new();
-    let mut found = BTreeMap::new();
-    for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.ended.is_some()) {
-        let node = match op.node {
-            Some(node) if op.writes() || op.operation.is_read() => node,
-            _ => continue,
-        };
-        let id = (node, op.writes());
-        let span = op.span();
-        let is_calm = op.side == Some(Side::Whole) && timeline.faults.steady(span);
-        called.extend(is_calm.then_some(node));
-        let before = open
-            .remove(&id)
-            .filter(|outage| timeline.faults.steady(Span { to: span.to, ..outage.span }));
-        if !is_calm || op.outcome == OpOutcome::Ok {
-            continue;
-        }
-        let mut outage = before.unwrap_or(Outage { span, calls: Vec::new() });
-        outage.span.to = span.to;
-        outage.calls.push(call);
-        if lasts(&outage, limit) {
-            found.entry(id).or_insert_with(|| {
-                let text = format!(
-                    "{} failed although no fault was active",
-                    describe(timeline, id, &outage)
-                );
-                Violation::new(
-                    "",
-                    text,
-                    outage.span,
-                    outage.calls.iter().copied().take(CALLS_MIN).chain([call]),
-                )
-            });
-        }
-        open.insert(id, outage);
-    }
-    let violations = failed_starts(timeline).chain(found.into_values());
-    let mut result = GuaranteeResult::new(called.len(), violations.collect());
-    let periods = connectivity::periods(timeline);
-    if periods.iter().all(|(span, state)| !state.faults.is_empty() || span.len() < TRIED_NS) {
-        result.untested_reason = Some("some fault was active throughout the run".to_owned());
+    let outages = Outages::find(timeline, limit);
+
+    let mut violations = failed_starts(timeline);
+    violations.extend(outages.violations.into_values());
+    let mut result = GuaranteeResult::new(outages.tested_nodes.len(), violations);
+
+    // The run may have ended during an outage, before the outage could exceed the limit.
+    let mut ongoing = outages.ongoing.values();
+    if let Some(outage) = ongoing.find(|outage| outage.outlasts(timeline, bounds.election)) {
+        result.doubt = Some(format!("the last {} failed", outage.describe(timeline)));
     }
 
-    // No outage can exceed the limit in a period that is shorter than the limit.
-    let skipped =
-        periods.iter().filter(|(span, state)| !state.faults.is_empty() || span.len() <= ns(limit));
-    result.skipped = skipped.map(|(span, _)| *span).collect();
+    // An outage can exceed the limit only in a period without faults that is longer than the limit.
+    let mut had_calm_period = false;
+    for (span, state) in connectivity::periods(timeline) {
+        let is_calm = state.faults.is_empty();
+        had_calm_period |= is_calm && span.len() >= TRIED_NS;
+        if !is_calm || span.len() <= ns(limit) {
+            result.skipped.push(span);
+        }
+    }
     result.skipped.extend(timeline.stalls.all());
 
-    let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
-    result.doubt =
-        at_end.map(|(id, outage)| format!("the last {} failed", describe(timeline, *id, outage)));
+    if !had_calm_period {
+        result.untested_reason = Some("some fault was active throughout the run".to_owned());
+    }
     result
 }
 
 /// Returns a violation for each server that exited instead of starting on intact files.
-fn failed_starts(timeline: &Timeline) -> impl Iterator<Item = Violation> {
-    timeline.faults.felt().flat_map(|fault| {
-        fault.failed_starts.iter().filter(|failed| !failed.is_corrupted).map(|failed| {
+fn failed_starts(timeline: &Timeline) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for fault in timeline.faults.felt() {
+        for failed in fault.failed_starts.iter().filter(|failed| !failed.is_corrupted) {
             let server = timeline.run.server_name(failed.node);
             let text = format!("after {}, {server} {}", fault.kind, failed.describe());
-            Violation::new("", text, fault.felt(timeline.run_end()), [])
-        })
-    })
+            violations.push(Violation::new("", text, fault.felt(timeline.run_end()), []));
+        }
+    }
+    violations
 }
 
-fn describe(timeline: &Timeline, (node, writes): (NodeId, bool), outage: &Outage) -> String {
-    let calls = plural(outage.calls.len(), if writes { "write" } else { "read" });
-    let server = timeline.run.server_name(node);
-    format!("{calls} at {server} from {} to {}", seconds(outage.span.from), seconds(outage.span.to))
+/// The outages of a run.
+#[derive(Default)]
+struct Outages {
+    /// The servers that received a request while no fault was active.
+    tested_nodes: BTreeSet<NodeId>,
+    /// The outages that no request has ended yet.
+    ongoing: BTreeMap<Traffic, Outage>,
+    /// The first outage of each traffic that exceeded the limit.
+    violations: BTreeMap<Traffic, Violation>,
+}
+
+impl Outages {
+    /// Follows all completed operations in order, and reports the outages that outlast `limit`.
+    fn find(timeline: &Timeline, limit: Duration) -> Self {
+        let mut outages = Self::default();
+        for (call, op) in timeline.indexed_ops().filter(|(_, op)| op.ended.is_some()) {
+            let Some(traffic) = Traffic::of(op) else { continue };
+            let span = op.span();
+
+            // A success ends the outage, and so does a request that a fault may have affected.
+            let is_calm = op.side == Some(Side::Whole) && timeline.faults.steady(span);
+            if is_calm {
+                outages.tested_nodes.insert(traffic.node);
+            }
+            if !is_calm || op.outcome == OpOutcome::Ok {
+                outages.ongoing.remove(&traffic);
+                continue;
+            }
+
+            // A failure continues the outage, unless a fault came and went between two requests.
+            let mut outage = match outages.ongoing.remove(&traffic) {
+                Some(outage) if timeline.faults.steady(Span { to: span.to, ..outage.span }) => {
+                    outage
+                }
+                _ => Outage { traffic, span, failures: Vec::new() },
+            };
+            outage.span.to = span.to;
+            outage.failures.push(call);
+
+            if outage.outlasts(timeline, limit) {
+                outages.violations.entry(traffic).or_insert_with(|| outage.violation(timeline));
+            }
+            outages.ongoing.insert(traffic, outage);
+        }
+        outages
+    }
+}
+
+/// Either the reads or the writes that are sent to one server.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Traffic {
+    node: NodeId,
+    is_write: bool,
+}
+
+impl Traffic {
+    /// Returns `None` for an operation that has no server, or is neither a read nor a write.
+    fn of(op: &ClientOp) -> Option<Self> {
+        if !op.writes() && !op.operation.is_read() {
+            return None;
+        }
+        Some(Self { node: op.node?, is_write: op.writes() })
+    }
+}
+
+/// Consecutive requests of one traffic that failed while no fault was active.
+struct Outage {
+    traffic: Traffic,
+    /// The period from the first failed request to the end of the last.
+    span: Span,
+    failures: Vec<OpIndex>,
+}
+
+impl Outage {
+    /// Returns whether a request failed although it was sent more than `bound` into the outage.
+    fn outlasts(&self, timeline: &Timeline, bound: Duration) -> bool {
+        let last_sent = self.failures.last().map_or(0, |call| timeline.ops[*call].invoked);
+        self.failures.len() >= FAILURES_MIN
+            && last_sent > timeline.stalls.after(self.span.from, ns(bound))
+    }
+
+    fn violation(&self, timeline: &Timeline) -> Violation {
+        let text = format!("{} failed although no fault was active", self.describe(timeline));
+        let first_few = self.failures.iter().take(FAILURES_MIN);
+        Violation::new("", text, self.span, first_few.chain(self.failures.last()).copied())
+    }
+
+    /// Returns a noun phrase with the number of failures, the server and the period.
+    fn describe(&self, timeline: &Timeline) -> String {
+        let noun = if self.traffic.is_write { "write" } else { "read" };
+        let requests = plural(self.failures.len(), noun);
+        let server = timeline.run.server_name(self.traffic.node);
+        let Span { from, to } = self.span;
+        format!("{requests} at {server} from {} to {}", seconds(from), seconds(to))
+    }
 }
 
 #[cfg(test)]

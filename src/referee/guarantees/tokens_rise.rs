@@ -1,9 +1,17 @@
 //! Fencing tokens increase with each grant of a name, so that a resource can identify the most
 //! recent owner.
+//!
+//! For example, Alice is granted `job-1` with fencing token 7, and releases the name. It is a
+//! violation if Bob then registers `job-1`, and receives fencing token 7 or lower.
+//!
+//! The check cannot accuse a correct system, because it orders two grants only if one was
+//! acknowledged before the other was requested. Concurrent grants may take effect in either order,
+//! so their fencing tokens only have to differ.
 
 use std::collections::BTreeMap;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
+use crate::analysis::faults::Span;
 use crate::analysis::ops::OpIndex;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -22,57 +30,70 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-struct NewGrant<'a> {
-    call: OpIndex,
-    owner: &'a str,
-    token: &'a str,
-    order: TokenOrder,
-}
-
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    // Use the raw operations, because the timeline merges grants with the same owner and fencing
-    // token.
-    let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
-    for (call, op) in timeline.indexed_ops() {
-        if let Operation::Register {
-            name,
-            owner,
-            result: Some(RegisterResult::Granted { token, .. }),
-            ..
-        } = op.operation
-        {
-            by_name.entry(name).or_default().extend(TokenOrder::of(token).map(|order| NewGrant {
-                call,
-                owner,
-                token,
-                order,
-            }));
-        }
-    }
     let mut result = GuaranteeResult::default();
-    for grants in by_name.values() {
-        for (at, grant) in grants.iter().enumerate() {
-            let asked = timeline.ops[grant.call].invoked;
-            let compares = |other: &&NewGrant| {
-                timeline.ops[other.call].span().to < asked || other.order == grant.order
-            };
-            let Some(other) = grants[..at].iter().filter(compares).max_by_key(|other| &other.order)
-            else {
-                continue;
-            };
-            result.add((other.order >= grant.order).then(|| {
-                let NewGrant { owner, token, .. } = grant;
-                let asked = seconds(asked);
-                let text = format!(
-                    "{owner} received fencing token {token} at {asked}, but {} had already \
-                     received {}",
-                    other.owner, other.token
-                );
-                Violation::of_call(timeline, grant.call, text, [other.call])
-            }));
+    for grants in new_grants_by_name(timeline).values() {
+        for (position, grant) in grants.iter().enumerate() {
+            // A grant that exceeds the highest of the fencing tokens exceeds them all.
+            let to_exceed = grants[..position].iter().filter(|other| grant.must_exceed(other));
+            let Some(highest) = to_exceed.max_by_key(|other| &other.order) else { continue };
+
+            result.cases += 1;
+            if grant.order <= highest.order {
+                result.violations.push(violation(timeline, grant, highest));
+            }
         }
     }
     result
+}
+
+/// A registration that created a grant.
+struct NewGrant<'t> {
+    call: OpIndex,
+    /// The period from the request to the response.
+    span: Span,
+    owner: &'t str,
+    token: &'t str,
+    order: TokenOrder,
+}
+
+impl NewGrant<'_> {
+    /// Returns whether this grant needs a higher fencing token than one that was requested earlier.
+    /// Equal fencing tokens are wrong even if the two requests were concurrent.
+    fn must_exceed(&self, earlier: &NewGrant) -> bool {
+        earlier.span.to < self.span.from || earlier.order == self.order
+    }
+}
+
+/// Returns the grants of each name in the order of their requests, except those whose fencing
+/// tokens have no order.
+///
+/// This reads the operations, because the timeline's own index merges grants with the same owner
+/// and fencing token, and would hide a fencing token that one owner received twice.
+fn new_grants_by_name<'t>(timeline: &Timeline<'t>) -> BTreeMap<&'t str, Vec<NewGrant<'t>>> {
+    let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
+    for (call, op) in timeline.indexed_ops() {
+        if let Operation::Register { name, owner, result, .. } = op.operation
+            && let Some(RegisterResult::Granted { token, .. }) = result
+            && let Some(order) = TokenOrder::of(token)
+        {
+            let grant = NewGrant { call, span: op.span(), owner, token, order };
+            by_name.entry(name).or_default().push(grant);
+        }
+    }
+    by_name
+}
+
+fn violation(timeline: &Timeline, grant: &NewGrant, earlier: &NewGrant) -> Violation {
+    let text = format!(
+        "{} received fencing token {} at {}, but {} had already received {}",
+        grant.owner,
+        grant.token,
+        seconds(grant.span.from),
+        earlier.owner,
+        earlier.token
+    );
+    Violation::of_call(timeline, grant.call, text, [earlier.call])
 }
 
 #[cfg(test)]
