@@ -1,4 +1,14 @@
-//! The troubles of the applications, according to their own [events](crate::shared::noticed).
+//! Finds the periods in which the applications of a run had trouble, according to their own
+//! [events](crate::shared::noticed).
+//!
+//! The referee can run small applications beside each server, which is their *home*. They use a
+//! client library as real programs would, and each can have its own kind of trouble:
+//!
+//! - A writer and a reader send requests. They are *blocked* while a request is overdue.
+//! - Candidates compete for locks. A *term* is a period in which one candidate holds a lock. The
+//!   lock is *vacant* between terms, and *held twice* where terms overlap.
+//! - *Instances* of a service start and crash, and a *local copy* of their list follows them. The
+//!   copy is wrong while it lacks a running instance, or has a crashed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,10 +25,14 @@ use crate::shared::noticed::{ApplicationEvent, Noticed, RequestKind};
 /// Everything that the applications of a run have recorded.
 #[derive(Default)]
 pub struct ApplicationLog<'a> {
+    /// The TTL of the applications' leases.
     pub ttl_ms: u64,
+    /// The time at which the applications stopped, in nanoseconds of the run.
     end: u64,
-    /// The terms of each lock, in the order in which they began.
+    /// The terms of each lock, in the order in which they began. A lock has the number of the
+    /// server beside which it is held first.
     terms: BTreeMap<NodeId, Vec<LockTerm>>,
+    /// The periods in which the writer or reader beside each server was blocked.
     blocked: BTreeMap<(RequestKind, NodeId), Vec<Span>>,
     instances: BTreeMap<&'a str, Instance>,
     /// The states of the local copy beside each server, each with the time at which it began.
@@ -28,9 +42,10 @@ pub struct ApplicationLog<'a> {
 /// A period in which the candidate beside one server held a lock.
 struct LockTerm {
     home: NodeId,
-    /// The time until the holder noticed its loss, or began another term.
+    /// The period until the holder noticed its loss, or began another term.
     claimed: Span,
-    /// When it could no longer rely on its lease. Old and truncated histories lack this.
+    /// The time from which the holder could no longer rely on its lease. Old and truncated
+    /// histories lack this.
     deadline: Option<u64>,
 }
 
@@ -47,6 +62,7 @@ pub struct DoubleHold {
     pub span: Span,
 }
 
+/// One instance of the service.
 struct Instance {
     home: NodeId,
     alive: Span,
@@ -56,37 +72,42 @@ struct Instance {
 /// The periods in which the local copy beside one server was wrong.
 #[derive(Default)]
 pub struct ListErrors {
-    /// It had lost a running instance.
+    /// The copy had lost a running instance.
     pub missing: Vec<Span>,
-    /// It had lost a running instance that no partition separated from the application.
+    /// The copy had lost a running instance that no partition separated from the application.
     pub reachable_missing: Vec<Span>,
-    /// It did not have a reachable instance yet that had started during a fault.
+    /// The copy did not yet have a reachable instance that had started during a fault.
     pub new_invisible: Vec<Span>,
-    /// It had an instance that had crashed.
+    /// The copy had an instance that had crashed.
     pub dead_listed: Vec<Span>,
 }
 
 impl<'a> ApplicationLog<'a> {
     /// Returns `None` if the run had no applications.
     pub fn of(timeline: &Timeline<'a>) -> Option<Self> {
-        let mut log = None;
+        let mut log = Self { end: timeline.run_end(), ..Self::default() };
+        let mut has_events = false;
         for event in &timeline.run.events {
             if let Operation::Noticed(noticed) = &event.operation {
-                let new = || Self { end: timeline.run_end(), ..Self::default() };
-                log.get_or_insert_with(new).add(noticed, event.time);
+                log.add(noticed, event.time);
+                has_events = true;
             }
         }
-        log
+        if has_events { Some(log) } else { None }
     }
 
     fn add(&mut self, Noticed { home, event }: &'a Noticed, time: u64) {
+        // A period stays open until a later event ends it.
         let from_now = Span { from: time, to: u64::MAX };
+
         match event {
             ApplicationEvent::Started { ttl_ms } => {
                 self.ttl_ms = *ttl_ms;
                 // A lock that nobody ever gets counts as vacant.
                 self.terms.entry(*home).or_default();
             }
+
+            // Locks. Without consensus, a holder can begin another term without losing the lock.
             ApplicationEvent::LockAcquired { lock } => {
                 self.end_claim(*lock, *home, time);
                 let term = LockTerm { home: *home, claimed: from_now, deadline: None };
@@ -100,13 +121,21 @@ impl<'a> ApplicationLog<'a> {
             ApplicationEvent::LockLost { lock } => {
                 self.end_claim(*lock, *home, time);
             }
+
+            // Requests.
             ApplicationEvent::Blocked { request, since } => {
                 let span = Span { from: *since, ..from_now };
                 self.blocked.entry((*request, *home)).or_default().push(span);
             }
             ApplicationEvent::Unblocked { request } => {
-                end_last(self.blocked.get_mut(&(*request, *home)), time);
+                if let Some(periods) = self.blocked.get_mut(&(*request, *home))
+                    && let Some(last) = periods.last_mut()
+                {
+                    last.to = time;
+                }
             }
+
+            // The service.
             ApplicationEvent::InstanceStarted { instance, in_fault } => {
                 let started =
                     Instance { home: *home, alive: from_now, started_in_fault: *in_fault };
@@ -118,6 +147,7 @@ impl<'a> ApplicationLog<'a> {
             ApplicationEvent::Listed { instances } => {
                 self.lists.entry(*home).or_default().push((time, instances));
             }
+
             ApplicationEvent::Stopped => self.end = self.end.min(time),
         }
     }
@@ -134,15 +164,17 @@ impl<'a> ApplicationLog<'a> {
 
     /// Returns the periods in which the writer or the reader beside a server was blocked.
     pub fn blocked(&self, request: RequestKind, home: NodeId) -> Vec<Span> {
-        intersection(self.blocked.get(&(request, home)).map_or(&[], Vec::as_slice), &self.since(0))
+        let Some(periods) = self.blocked.get(&(request, home)) else { return Vec::new() };
+        intersection(periods, &self.since(0))
     }
 
     /// Returns for each lock when nobody held it. The first election counts only if it is late.
     pub fn locks_vacant(&self, timeline: &Timeline) -> impl Iterator<Item = Vec<Span>> {
         self.terms.values().map(|terms| {
-            let terms = union(terms.iter().map(LockTerm::until_deadline));
-            let elected = terms.first().map_or(0, |term| term.from);
-            difference(&self.since(elected.min(ns(timeline.run.bounds.election))), &terms)
+            let held = union(terms.iter().map(LockTerm::until_deadline));
+            let first_elected = held.first().map_or(0, |span| span.from);
+            let expected_from = first_elected.min(ns(timeline.run.bounds.election));
+            difference(&self.since(expected_from), &held)
         })
     }
 
@@ -158,16 +190,22 @@ impl<'a> ApplicationLog<'a> {
     pub fn double_holds(&self, timeline: &Timeline) -> Vec<DoubleHold> {
         let mut holds = Vec::new();
         for (lock, terms) in &self.terms {
-            for (at, first) in terms.iter().enumerate() {
-                holds.extend(terms[at + 1..].iter().filter_map(|second| {
-                    let span = self.overlap(timeline, first, second)?;
-                    Some(DoubleHold { lock: *lock, homes: [first.home, second.home], span })
-                }));
+            for (position, first) in terms.iter().enumerate() {
+                for second in &terms[position + 1..] {
+                    if let Some(span) = self.overlap(timeline, first, second) {
+                        holds.push(DoubleHold {
+                            lock: *lock,
+                            homes: [first.home, second.home],
+                            span,
+                        });
+                    }
+                }
             }
         }
         holds
     }
 
+    /// Returns the period in which both terms count as holding the lock.
     fn overlap(&self, timeline: &Timeline, first: &LockTerm, second: &LockTerm) -> Option<Span> {
         let claimed = first.claimed.meet(second.claimed)?.meet(Span { from: 0, to: self.end })?;
 
@@ -179,25 +217,30 @@ impl<'a> ApplicationLog<'a> {
         // If the deadline is unknown, a short overlap may only show that the holder was slow.
         let both = claimed.meet(first.until_deadline())?.meet(second.until_deadline())?;
         let noticed_by = timeline.stalls.after(both.from, ns(Duration::from_millis(self.ttl_ms)));
-        (first.deadline.is_some() || both.to > noticed_by).then_some(both)
+        if first.deadline.is_some() || both.to > noticed_by { Some(both) } else { None }
     }
 
+    /// Compares the local copy beside the server `observer` with the instances that really ran.
     pub fn list_errors(&self, timeline: &Timeline, observer: NodeId) -> ListErrors {
         let mut errors = ListErrors::default();
         for (name, Instance { home, alive, started_in_fault }) in &self.instances {
             let listed = self.listed(observer, name);
-            let unlisted = difference(&[Span { to: alive.to.min(self.end), ..*alive }], &listed);
+            let running = Span { from: alive.from, to: alive.to.min(self.end) };
+            let unlisted = difference(&[running], &listed);
             let apart = connectivity::apart(timeline, observer, *home);
 
-            let mut known = listed.first().map_or(u64::MAX, |first| first.from);
+            // An instance can go missing only after the copy has had it. Until then, an instance
+            // that started in a fault is invisible. The others get time to join, but count as
+            // missing if they take longer.
+            let mut expected_from = listed.first().map_or(u64::MAX, |first| first.from);
             if *started_in_fault {
-                let invisible = difference(&unlisted, &self.since(known));
+                let invisible = difference(&unlisted, &self.since(expected_from));
                 errors.new_invisible.extend(difference(&invisible, &apart));
             } else {
-                // The first instances get time to join, but count if they never do.
-                known = known.min(alive.from + ns(timeline.run.bounds.convergence));
+                expected_from = expected_from.min(alive.from + ns(timeline.run.bounds.convergence));
             }
-            let missing = intersection(&unlisted, &self.since(known));
+
+            let missing = intersection(&unlisted, &self.since(expected_from));
             errors.reachable_missing.extend(difference(&missing, &apart));
             errors.missing.extend(missing);
             errors.dead_listed.extend(intersection(&listed, &self.since(alive.to)));
@@ -207,20 +250,21 @@ impl<'a> ApplicationLog<'a> {
 
     /// Returns the periods in which the local copy beside a server had an instance.
     fn listed(&self, observer: NodeId, instance: &str) -> Vec<Span> {
-        let lists = self.lists.get(&observer).map_or(&[][..], Vec::as_slice);
-        let ends = lists.iter().skip(1).map(|(next, _)| *next).chain([u64::MAX]);
-        let with_instance = lists.iter().zip(ends).filter(|((_, list), _)| list.contains(instance));
-        union(with_instance.map(|((from, _), to)| Span { from: *from, to }))
+        let Some(lists) = self.lists.get(&observer) else { return Vec::new() };
+
+        // Each state of the copy lasts until the next one begins.
+        let mut periods = Vec::new();
+        for (position, (from, list)) in lists.iter().enumerate() {
+            if list.contains(instance) {
+                let to = lists.get(position + 1).map_or(u64::MAX, |(next, _)| *next);
+                periods.push(Span { from: *from, to });
+            }
+        }
+        union(periods)
     }
 
     /// Returns the period from this time until the applications stopped.
     fn since(&self, from: u64) -> [Span; 1] {
         [Span { from, to: self.end }]
-    }
-}
-
-fn end_last(spans: Option<&mut Vec<Span>>, time: u64) {
-    if let Some(last) = spans.and_then(|spans| spans.last_mut()) {
-        last.to = time;
     }
 }

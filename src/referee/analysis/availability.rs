@@ -3,11 +3,12 @@
 
 use serde::Serialize;
 
-use super::faults::Span;
+use super::faults::{Span, second_of};
 use super::ops::{ClientOp, ClientOutcome, OpOutcome};
 use super::timeline::Timeline;
 use crate::shared::history::{FailureCause, ObjectKey, Side};
 
+/// The number of requests with each [`ClientOutcome`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {
     #[serde(rename = "answered")]
@@ -34,6 +35,7 @@ impl OutcomeCount {
     }
 }
 
+/// The outcomes of the requests that were sent in one second of the run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Second {
     /// Requests to a server without a majority, unless a fault began or ended meanwhile.
@@ -44,19 +46,22 @@ pub struct Second {
 
 /// Returns the outcomes of the requests that [count](counts), by the second of their invocation.
 pub fn by_second(timeline: &Timeline) -> Vec<Second> {
-    let mut seconds = vec![Second::default(); (timeline.run_end() / 1_000_000_000) as usize + 1];
+    let mut seconds = vec![Second::default(); second_of(timeline.run_end()) + 1];
     for op in timeline.ops.iter().filter(|op| counts(timeline, op)) {
-        let second = &mut seconds[(op.invoked / 1_000_000_000) as usize];
-        match op.side == Some(Side::Minority) && timeline.faults.steady(op.span()) {
-            true => second.minority.add(op),
-            false => second.others.add(op),
+        let second = &mut seconds[second_of(op.invoked)];
+        if op.side == Some(Side::Minority) && timeline.faults.steady(op.span()) {
+            second.minority.add(op);
+        } else {
+            second.others.add(op);
         }
     }
     seconds
 }
 
-/// Returns whether the request changed something, or tried to and failed.
+/// Returns whether the request changed something, or tried to and failed. A request with a result
+/// such as "name taken" is not a write, because it changed nothing.
 pub fn is_write(op: &ClientOp) -> bool {
+    // Creating or revoking a lease has no key and never counts as a change, but is a write.
     op.writes() && (op.outcome != OpOutcome::Ok || op.changes() || op.key() == ObjectKey::Other)
 }
 
@@ -66,7 +71,11 @@ pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
     if op.side == Some(Side::Stopped) || op.cause == Some(FailureCause::ResponseDropped) {
         return false;
     }
+    if op.outcome == OpOutcome::Ok {
+        return true;
+    }
+
+    // The request may have failed only because a fault stopped its node while it was in flight.
     let span = Span { from: op.invoked, to: op.ended.unwrap_or_else(|| timeline.run_end()) };
-    op.outcome == OpOutcome::Ok
-        || !op.node.is_some_and(|node| timeline.faults.stopped_within(node, span))
+    !op.node.is_some_and(|node| timeline.faults.stopped_within(node, span))
 }

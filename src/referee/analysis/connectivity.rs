@@ -1,5 +1,12 @@
-//! The servers and links that were really down at each time. The report and the liveness rule use
-//! this, and never the name of a fault.
+//! Determines which servers and links were really down at each time. Faults can overlap, so the
+//! report and the liveness rule use this, and never the name of a fault.
+//!
+//! The run is divided into *periods*, in each of which the same faults were active. A partition
+//! from 10 s to 30 s and a kill from 20 s to 40 s give five periods: no fault, the partition, both,
+//! the kill, and no fault again. A [`Connectivity`] describes the cluster in one period.
+//!
+//! Two servers are *linked* if no partition blocks either direction between them. A *side* is a set
+//! of servers that are linked to each other, directly or through other servers.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +21,7 @@ use crate::shared::faults::active::audience;
 /// The state of a cluster under some faults.
 pub struct Connectivity<'t> {
     nodes: &'t [NodeId],
+    /// The active faults.
     pub faults: Vec<&'t RecordedFault>,
     /// The servers whose restart is under way. They may already talk to their peers, but count as
     /// down unless they have `returned`. Only [`steady_periods`] fills in these two sets.
@@ -46,8 +54,7 @@ impl<'t> Connectivity<'t> {
 
     /// Returns whether no partition blocks either direction between the servers.
     fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
-        let mut links = self.faults.iter().flat_map(|fault| &fault.partition);
-        !links.any(|link| [(one, other), (other, one)].contains(link))
+        !self.faults.iter().any(|fault| fault.blocks_link(one, other))
     }
 
     /// Returns whether some server is stopped, or some link is cut.
@@ -82,19 +89,23 @@ impl<'t> Connectivity<'t> {
         !self.may_reach_majority(node, |_| true)
     }
 
+    /// Returns whether this server may be linked to a majority, directly or through other servers
+    /// that may run.
     fn may_reach_majority(&self, node: NodeId, may_run: impl Fn(NodeId) -> bool) -> bool {
-        // A replacement has a new id, which a partition does not block until it has joined.
-        let is_replaced = |node: NodeId| {
-            self.faults.iter().any(|fault| fault.removes() && fault.nodes.contains(&node))
-        };
-        let may_reach = |from: NodeId, to: NodeId| {
-            may_run(to) && (self.is_linked(from, to) || is_replaced(from) || is_replaced(to))
-        };
-
         let reached = audience(node, |from| {
-            self.nodes.iter().copied().filter(|to| may_reach(from, *to)).collect()
+            let peers = self.nodes.iter().copied();
+            peers.filter(|to| may_run(*to) && self.may_be_linked(from, *to)).collect()
         });
         reached.len() * 2 > self.nodes.len()
+    }
+
+    fn may_be_linked(&self, one: NodeId, other: NodeId) -> bool {
+        // A replacement has a new id, which a partition does not block until it has joined.
+        self.is_linked(one, other) || self.is_replaced(one) || self.is_replaced(other)
+    }
+
+    fn is_replaced(&self, node: NodeId) -> bool {
+        self.faults.iter().any(|fault| fault.removes() && fault.nodes.contains(&node))
     }
 
     /// Returns the servers that are linked to this one, even if only indirectly.
@@ -123,49 +134,87 @@ pub fn periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>)> {
 
 /// Divides the run at the outer edges of each fault, and at some further times.
 fn divide_run(timeline: &Timeline, further: impl IntoIterator<Item = u64>) -> Vec<Span> {
-    let end = timeline.run_end();
-    let felt = timeline.faults.felt().map(|fault| fault.felt(end));
-    let edges = felt.flat_map(|span| [span.from, span.to]);
-    let times: BTreeSet<u64> = edges.chain([0, end]).chain(further).collect();
-    times.iter().zip(times.iter().skip(1)).map(|(from, to)| Span { from: *from, to: *to }).collect()
+    let mut edges = BTreeSet::from([0, timeline.run_end()]);
+    edges.extend(further);
+    for fault in timeline.faults.felt() {
+        let felt = fault.felt(timeline.run_end());
+        edges.extend([felt.from, felt.to]);
+    }
+
+    let edges = Vec::from_iter(edges);
+    edges.windows(2).map(|pair| Span { from: pair[0], to: pair[1] }).collect()
 }
 
 /// Returns the periods in which no fault began or ended, so that the state is certain. A restart
 /// has periods of its own, because it leaves only the state of the starting servers in doubt.
 pub fn steady_periods<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>)> {
+    // The state is uncertain while a fault is being injected, or healed other than by a restart.
     let mut changes = Vec::new();
-    let mut starting = Vec::new();
-    let mut returned = Vec::new();
     for fault in timeline.faults.felt() {
         changes.push(fault.begin);
-        let Some(restart) = fault.restart() else {
+        if fault.restart().is_none() {
             changes.extend(fault.end);
-            continue;
-        };
-
-        // After a disk fault, a write may still come from the old process.
-        let has_exited = !matches!(fault.action, ActionName::FillDisk | ActionName::Corrupt);
-
-        // The history records only when the last server of a restart was ready.
-        for node in fault.nodes.iter().copied() {
-            starting.push((node, restart));
-            if has_exited && let Some(from) = first_write(timeline, node, restart) {
-                returned.push((node, Span { from, ..restart }));
-            }
         }
     }
 
-    let servers_within = |all: &[(NodeId, Span)], span: Span| {
-        all.iter().filter(|(_, own)| own.meet(span).is_some()).map(|(node, _)| *node).collect()
-    };
-    let state = |span: Span| Connectivity {
-        starting: servers_within(&starting, span),
-        returned: servers_within(&returned, span),
-        ..Connectivity::during(timeline, span)
-    };
-    let parts = divide_run(timeline, starting.iter().chain(&returned).map(|(_, span)| span.from));
-    let steady = parts.into_iter().flat_map(|span| spans::difference(&[span], &changes));
-    steady.map(|span| (span, state(span))).collect()
+    // The state also changes when a server begins to start, and when it returns.
+    let restarts = server_restarts(timeline);
+    let mut edges = Vec::new();
+    for restart in &restarts {
+        edges.push(restart.starting.from);
+        edges.extend(restart.returned.map(|returned| returned.from));
+    }
+
+    let mut periods = Vec::new();
+    for part in divide_run(timeline, edges) {
+        for span in spans::difference(&[part], &changes) {
+            periods.push((span, state_with_restarts(timeline, span, &restarts)));
+        }
+    }
+    periods
+}
+
+/// The restart of one server after a fault.
+struct ServerRestart {
+    node: NodeId,
+    /// The period until the fault's last server was ready. The history does not record when each
+    /// one was.
+    starting: Span,
+    /// The part of that period after the server's first acknowledged write.
+    returned: Option<Span>,
+}
+
+fn server_restarts(timeline: &Timeline) -> Vec<ServerRestart> {
+    let mut restarts = Vec::new();
+    for fault in timeline.faults.felt() {
+        let Some(starting) = fault.restart() else { continue };
+
+        // After a disk fault, a write may still come from the old process.
+        let has_exited = !matches!(fault.action, ActionName::FillDisk | ActionName::Corrupt);
+        for &node in &fault.nodes {
+            let written = if has_exited { first_write(timeline, node, starting) } else { None };
+            let returned = written.map(|from| Span { from, to: starting.to });
+            restarts.push(ServerRestart { node, starting, returned });
+        }
+    }
+    restarts
+}
+
+fn state_with_restarts<'t>(
+    timeline: &'t Timeline,
+    span: Span,
+    restarts: &[ServerRestart],
+) -> Connectivity<'t> {
+    let mut state = Connectivity::during(timeline, span);
+    for restart in restarts {
+        if restart.starting.meet(span).is_some() {
+            state.starting.insert(restart.node);
+        }
+        if restart.returned.is_some_and(|returned| returned.meet(span).is_some()) {
+            state.returned.insert(restart.node);
+        }
+    }
+    state
 }
 
 /// Returns when a server first acknowledged a change during its restart. Returns `None` for all
@@ -190,7 +239,6 @@ pub fn stopped(timeline: &Timeline, node: NodeId) -> Vec<Span> {
 
 /// Returns the periods in which a partition may have blocked the link between two servers.
 pub fn apart(timeline: &Timeline, one: NodeId, other: NodeId) -> Vec<Span> {
-    let faults = timeline.faults.felt();
-    let cuts = faults.filter(|fault| !Connectivity::under(timeline, fault).is_linked(one, other));
-    spans::union(cuts.map(|fault| fault.felt(timeline.run_end())))
+    let partitions = timeline.faults.felt().filter(|fault| fault.blocks_link(one, other));
+    spans::union(partitions.map(|fault| fault.felt(timeline.run_end())))
 }

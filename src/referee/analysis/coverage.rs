@@ -1,9 +1,12 @@
-//! Reasons why a run is inconclusive. They concern the referee's test coverage, not the system's
-//! guarantees. If any applies, the run's verdict is at best unknown.
+//! Checks whether a run tested what it was meant to test.
+//!
+//! A run without violations proves little if, for example, its partition was never installed or no
+//! request was served during it. Each such gap is a *doubt*. Doubts concern the referee's test
+//! coverage, not the system's guarantees. If there is any, the run's verdict is at best unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::connectivity::{self, Connectivity};
+use super::connectivity;
 use super::faults::ns;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
@@ -13,58 +16,81 @@ use crate::shared::facts::FactKind;
 use crate::shared::history::{FaultState, Operation, Side};
 use crate::shared::system::Guarantees;
 
-/// Returns each reason in one line.
+/// Returns each doubt as one line of text.
 pub fn doubts(timeline: &Timeline) -> Vec<String> {
     let mut doubts = Vec::new();
+    check_finished(timeline, &mut doubts);
+    check_faults(timeline, &mut doubts);
+    check_stalls(timeline, &mut doubts);
+    check_requests(timeline, &mut doubts);
+
+    // The run may have recorded further doubts while it was under way.
+    doubts.extend(timeline.run.facts_of(FactKind::Doubt).map(str::to_owned));
+    doubts
+}
+
+fn check_finished(timeline: &Timeline, doubts: &mut Vec<String>) {
     if let Some(summary) = timeline.run.early_end() {
         doubts.push(format!("the run could not be finished ({summary})"));
     }
+
     if timeline.run.events.last().is_none_or(|last| last.operation != Operation::End) {
-        doubts.push(format!(
-            "the history stops at {}, before the end of the run",
-            seconds(timeline.run_end())
-        ));
+        let at = seconds(timeline.run_end());
+        doubts.push(format!("the history stops at {at}, before the end of the run"));
     }
-    doubts.extend(timeline.run.required.iter().filter_map(|kind| never_in_force(timeline, kind)));
+}
+
+/// Checks that the faults took effect and were healed as planned.
+fn check_faults(timeline: &Timeline, doubts: &mut Vec<String>) {
+    doubts.extend(timeline.run.required.iter().filter_map(|kind| never_installed(timeline, kind)));
+
     let doubtful = timeline.faults.all.iter().filter(|fault| fault.is_doubtful()).count();
     if doubtful > 0 {
         doubts.push(format!("it is not certain that {} took effect", plural(doubtful, "fault")));
     }
+
+    // A server that stays down never shows what it has lost.
     for fault in timeline.faults.felt() {
-        // A server that stays down never shows what it has lost.
         for failed in &fault.failed_starts {
             let server = timeline.run.server_name(failed.node);
             doubts.push(format!("after {}, {server} {}", fault.kind, failed.describe()));
         }
     }
+
     if let Some(at) = failed_probe(timeline) {
         doubts.push(format!(
             "the probe at {} found links whose state did not match the fault schedule",
             seconds(at)
         ));
     }
-    let stalled =
-        timeline.stalls.all().iter().fold(0, |sum, stall| stall.len().saturating_add(sum));
-    if stalled > timeline.run_end() / 2 {
-        doubts
-            .push(format!("{} stalled for more than half of the run", timeline.run.what_stalls()));
+}
+
+/// Checks that the test machine was not frozen for most of the run, which would excuse any delay.
+fn check_stalls(timeline: &Timeline, doubts: &mut Vec<String>) {
+    let lengths = timeline.stalls.all().iter().map(|stall| stall.len());
+    let stalled_ns = lengths.fold(0, u64::saturating_add);
+    if stalled_ns > timeline.run_end() / 2 {
+        let subject = timeline.run.what_stalls();
+        doubts.push(format!("{subject} stalled for more than half of the run"));
     }
+}
+
+/// Checks that the clients got responses during the faults, and at the end.
+fn check_requests(timeline: &Timeline, doubts: &mut Vec<String>) {
     if timeline.ops.is_empty() {
         doubts.push("no client sent a request".to_owned());
     }
-    let indeterminate = never_responded_in_faults(timeline);
-    if !indeterminate.is_empty() {
-        doubts.push(format!("no {} request was served during a fault", indeterminate.join(" or ")));
+
+    let unserved = never_served_in_faults(timeline);
+    if !unserved.is_empty() {
+        doubts.push(format!("no {} request was served during a fault", unserved.join(" or ")));
     }
+
     let unread = unread_at_end(timeline);
     if let Some(key) = unread.first() {
-        doubts.push(format!(
-            "{} could not be read at the end, such as {key}",
-            plural(unread.len(), "key")
-        ));
+        let keys = plural(unread.len(), "key");
+        doubts.push(format!("{keys} could not be read at the end, such as {key}"));
     }
-    doubts.extend(timeline.run.facts_of(FactKind::Doubt).map(str::to_owned));
-    doubts
 }
 
 /// Returns the keys whose final read failed at every try. Their loss would not have been seen.
@@ -81,53 +107,80 @@ pub fn unread_at_end<'a>(timeline: &Timeline<'a>) -> Vec<&'a str> {
         .collect()
 }
 
-fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {
-    let of_kind = || timeline.faults.all.iter().filter(|fault| fault.kind == kind);
-    if of_kind().any(|fault| fault.state == FaultState::Installed) {
+/// Returns a doubt if no fault of this kind was installed.
+fn never_installed(timeline: &Timeline, kind: &str) -> Option<String> {
+    let faults: Vec<_> = timeline.faults.all.iter().filter(|fault| fault.kind == kind).collect();
+    if faults.iter().any(|fault| fault.state == FaultState::Installed) {
         return None;
     }
-    let reason =
-        of_kind().find(|fault| !fault.detail.is_empty()).map(|fault| format!(": {}", fault.detail));
-    Some(format!("the fault {kind} was never installed{}", reason.unwrap_or_default()))
+
+    let mut doubt = format!("the fault {kind} was never installed");
+    if let Some(fault) = faults.iter().find(|fault| !fault.detail.is_empty()) {
+        doubt += &format!(": {}", fault.detail);
+    }
+    Some(doubt)
 }
 
-/// Returns the time of a failed probe, if no later probe succeeded.
+/// Returns the time of the last probe if it failed. A probe tests which links really work after a
+/// partition has begun or healed.
 fn failed_probe(timeline: &Timeline) -> Option<u64> {
-    let last = timeline
-        .run
-        .events
-        .iter()
-        .rfind(|event| matches!(event.operation, Operation::Probe { .. }))?;
-    matches!(last.operation, Operation::Probe { as_intended: false, .. }).then_some(last.time)
+    for event in timeline.run.events.iter().rev() {
+        if let Operation::Probe { as_intended, .. } = event.operation {
+            return if as_intended { None } else { Some(event.time) };
+        }
+    }
+    None
 }
 
 /// Returns the kinds of operation that were attempted, but never succeeded while a fault was
 /// active.
-fn never_responded_in_faults(timeline: &Timeline) -> Vec<&'static str> {
-    let Guarantees { majority, available, quorum_writes, .. } = timeline.run.guarantees;
-    // No request has to succeed while no server runs, or none has the majority that it needs.
-    let can_serve = |state: &Connectivity| match majority || quorum_writes {
-        true => state.has_majority(),
-        false => timeline.run.header.nodes.iter().any(|node| state.is_up(*node)),
-    };
-    // The schedule does not plan for the time that restarts take, so it need not contain requests.
-    let periods = connectivity::steady_periods(timeline).into_iter();
-    let periods = periods.filter(|(_, state)| state.starting.is_empty());
-    let tested = periods.filter(|(_, state)| !state.faults.is_empty() && can_serve(state));
-    if tested.map(|(span, _)| span.len()).sum::<u64>() <= ns(timeline.run.bounds.election) {
+fn never_served_in_faults(timeline: &Timeline) -> Vec<&'static str> {
+    // The system may spend this much time on an election.
+    if servable_time_in_faults(timeline) <= ns(timeline.run.bounds.election) {
         return Vec::new();
     }
-    let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
+
     // A single-server system need not respond while it is down, so its responses after the fault
     // count instead.
-    let counts = |op: &&ClientOp| {
-        op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes))
-    };
-    let since_first_fault = timeline.ops.iter().skip_while(|op| !in_fault(op));
-    let responded: BTreeSet<&str> = since_first_fault.filter(counts).map(ClientOp::f).collect();
-    let made: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
+    let Guarantees { majority, available, quorum_writes, .. } = timeline.run.guarantees;
+    let tolerates_faults = majority || available || quorum_writes;
+
+    let mut unserved: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
+    for op in timeline.ops.iter().skip_while(|op| !is_sent_in_fault(op)) {
+        if op.outcome == OpOutcome::Ok && (is_sent_in_fault(op) || !tolerates_faults) {
+            unserved.remove(op.f());
+        }
+    }
+
     // Clients revoke and renew only every few seconds, so not during every fault.
-    made.into_iter()
-        .filter(|f| !responded.contains(f) && !matches!(*f, "revoke" | "renew"))
-        .collect()
+    unserved.remove("revoke");
+    unserved.remove("renew");
+    unserved.into_iter().collect()
+}
+
+fn is_sent_in_fault(op: &ClientOp) -> bool {
+    op.side.is_some_and(|side| side != Side::Whole)
+}
+
+/// Returns for how many nanoseconds a fault was active while some server could serve requests.
+fn servable_time_in_faults(timeline: &Timeline) -> u64 {
+    let Guarantees { majority, quorum_writes, .. } = timeline.run.guarantees;
+    let mut total = 0;
+    for (span, state) in connectivity::steady_periods(timeline) {
+        // The schedule does not plan for the time that restarts take, so that time need not contain
+        // requests.
+        if state.faults.is_empty() || !state.starting.is_empty() {
+            continue;
+        }
+
+        let can_serve = if majority || quorum_writes {
+            state.has_majority()
+        } else {
+            timeline.run.header.nodes.iter().any(|node| state.is_up(*node))
+        };
+        if can_serve {
+            total += span.len();
+        }
+    }
+    total
 }

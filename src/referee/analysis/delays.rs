@@ -1,4 +1,5 @@
-//! Measures how long watchers take to learn of a new name or a lease expiry.
+//! Measures how long watchers take to learn of a new name or a lease expiry. A *watcher* is a
+//! client that first receives a node's full state, and then each change to it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -6,6 +7,7 @@ use serde::Serialize;
 
 use super::latency::Quantiles;
 use super::timeline::Timeline;
+use super::watches::changes_in;
 use crate::shared::history::Operation;
 use crate::shared::watched::{ChangeKind, WatcherEvent};
 
@@ -19,48 +21,64 @@ pub struct WatchDelays {
 }
 
 pub fn find(timeline: &Timeline) -> WatchDelays {
+    WatchDelays {
+        registration: Quantiles::of(registration_delays(timeline)),
+        expiry: Quantiles::of(expiry_delays(timeline)),
+    }
+}
+
+/// Returns one delay in nanoseconds for each registration and each watcher that received it.
+fn registration_delays(timeline: &Timeline) -> Vec<u64> {
     let grants = timeline.names.all().filter(|grant| grant.fresh);
-    let acked: HashMap<_, _> =
+    let acked_at: HashMap<_, _> =
         grants.map(|grant| ((grant.key, grant.token), grant.acked)).collect();
-    let mut registrations = Vec::new();
-    let mut expiries = Vec::new();
-    let mut reported = HashSet::new();
+
     // Without consensus, an entry can disappear from a node and return with the same fencing token.
-    let mut had = HashSet::new();
+    // Only its first arrival at each watcher counts.
+    let mut received = HashSet::new();
+    let mut delays = Vec::new();
     for event in &timeline.run.events {
+        let watcher = event.process;
         if let Operation::Watched(WatcherEvent::State { entries, .. }) = &event.operation {
-            had.extend(entries.iter().map(|entry| (event.process, &entry.key, &entry.token)));
+            received.extend(entries.iter().map(|entry| (watcher, &entry.key, &entry.token)));
         }
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
-            continue;
-        };
-        for change in changes {
-            match change.kind {
-                ChangeKind::Granted
-                    if !change.of_group
-                        && had.insert((event.process, &change.key, &change.token)) =>
-                {
-                    let since = acked.get(&(change.key.as_str(), change.token.as_str()));
-                    registrations.extend(since.map(|acked| event.time.saturating_sub(*acked)));
-                }
-                ChangeKind::Expired | ChangeKind::LeaseExpired => {
-                    let Some((id, lease)) =
-                        change.lease.as_deref().and_then(|id| timeline.leases.get_key_value(id))
-                    else {
-                        continue;
-                    };
-                    // An earlier event comes from a node that missed the keep-alives because of a
-                    // partition.
-                    let ran_out = !lease.proofs.is_empty()
-                        && lease.revoked.is_none()
-                        && event.time >= lease.due();
-                    expiries.extend(
-                        (ran_out && reported.insert(*id)).then(|| event.time - lease.due()),
-                    );
-                }
-                _ => {}
+
+        for change in changes_in(event) {
+            if change.kind != ChangeKind::Granted || change.of_group {
+                continue;
+            }
+
+            // The watcher may be notified before the client gets its response, which counts as 0.
+            let is_first = received.insert((watcher, &change.key, &change.token));
+            let grant = (change.key.as_str(), change.token.as_str());
+            if is_first && let Some(acked) = acked_at.get(&grant) {
+                delays.push(event.time.saturating_sub(*acked));
             }
         }
     }
-    WatchDelays { registration: Quantiles::of(registrations), expiry: Quantiles::of(expiries) }
+    delays
+}
+
+/// Returns one delay in nanoseconds for each lease whose expiry any watcher received.
+fn expiry_delays(timeline: &Timeline) -> Vec<u64> {
+    let mut reported = HashSet::new();
+    let mut delays = Vec::new();
+    for event in &timeline.run.events {
+        for change in changes_in(event) {
+            if !matches!(change.kind, ChangeKind::Expired | ChangeKind::LeaseExpired) {
+                continue;
+            }
+            let Some(id) = change.lease.as_deref() else { continue };
+            let Some(lease) = timeline.leases.get(id) else { continue };
+
+            // An event before the lease is due comes from a node that missed the keep-alives
+            // because of a partition.
+            let has_run_out =
+                !lease.proofs.is_empty() && lease.revoked.is_none() && event.time >= lease.due();
+            if has_run_out && reported.insert(id) {
+                delays.push(event.time - lease.due());
+            }
+        }
+    }
+    delays
 }

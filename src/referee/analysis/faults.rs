@@ -1,5 +1,19 @@
-//! The faults recorded in a history: when each was definitely active, and which links or nodes it
-//! affected.
+//! Reconstructs from a history when each fault was active, and which links or nodes it affected.
+//! Also defines [`Span`], the type of every period in the analysis.
+//!
+//! Injecting and healing a fault both take time, in which the fault affects some nodes but not
+//! others. A fault therefore has two periods:
+//!
+//! ```text
+//!    injection starts     injected       healing starts      healed
+//!           |--- begin ---|                     |---- end ----|
+//!                         |----- in force ------|
+//!           |---------------------- felt ---------------------|
+//! ```
+//!
+//! While a fault is *in force*, it is definitely active everywhere. While it is *felt*, it may be
+//! active somewhere. An analysis uses the first period to rely on a fault, and the second to excuse
+//! a system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +27,8 @@ use crate::shared::history::{FailedStart, FaultEvent, FaultState, HistoryEvent, 
 /// Time after which clients have definitely tried a write on each side of a partition.
 pub const TRIED_NS: u64 = 1_000_000_000;
 
-/// A period, in nanoseconds since the run began.
+/// A period, in nanoseconds since the run began. It is empty unless `from` is before `to`. A period
+/// that never ends has `u64::MAX` as `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
     pub from: u64,
@@ -21,6 +36,7 @@ pub struct Span {
 }
 
 impl Span {
+    /// Returns the span of a single instant.
     pub fn at(time: u64) -> Span {
         Span { from: time, to: time }
     }
@@ -28,9 +44,11 @@ impl Span {
     /// Returns the common part of two spans, unless it is empty.
     pub fn meet(self, other: Span) -> Option<Span> {
         let both = Span { from: self.from.max(other.from), to: self.to.min(other.to) };
-        (both.from < both.to).then_some(both)
+        if both.is_empty() { None } else { Some(both) }
     }
 
+    /// Returns whether the spans overlap. Unlike for [`meet`](Self::meet), one common instant
+    /// suffices.
     pub fn touches(self, other: Span) -> bool {
         self.from <= other.to && other.from <= self.to
     }
@@ -48,14 +66,18 @@ impl Span {
 #[derive(Clone, Debug)]
 pub struct RecordedFault {
     pub id: u64,
+    /// The kind of fault, as in `--faults`.
     pub kind: String,
     pub action: ActionName,
+    /// The blocked links, each as its sender and its recipient.
     pub partition: Vec<(NodeId, NodeId)>,
+    /// The nodes that the fault targets.
     pub nodes: Vec<NodeId>,
     /// The leader just before the fault, if the system has one and it was found.
     pub leader: Option<NodeId>,
-    /// Whether the fault was meant to outlast the run.
+    /// True if the fault was meant to outlast the run.
     pub lasts: bool,
+    /// The outcome of the injection.
     pub state: FaultState,
     pub detail: String,
     /// The period from the start of the injection until the fault was active everywhere.
@@ -63,8 +85,10 @@ pub struct RecordedFault {
     /// The period from the start of healing until no node was affected, or `None` if the fault was
     /// never healed.
     pub end: Option<Span>,
+    /// The outcome of the healing.
     pub end_state: FaultState,
     pub end_detail: String,
+    /// The servers that exited when the healing restarted them.
     pub failed_starts: Vec<FailedStart>,
 }
 
@@ -72,7 +96,7 @@ impl RecordedFault {
     /// Returns the period in which the fault was definitely active everywhere.
     pub fn in_force(&self, run_end: u64) -> Option<Span> {
         let span = Span { from: self.begin.to, to: self.end.map_or(run_end, |end| end.from) };
-        (self.state == FaultState::Installed && !span.is_empty()).then_some(span)
+        if self.state == FaultState::Installed && !span.is_empty() { Some(span) } else { None }
     }
 
     /// Returns the period in which the fault may have been active somewhere.
@@ -80,7 +104,7 @@ impl RecordedFault {
         Span { from: self.begin.from, to: self.end.map_or(run_end, |end| end.to) }
     }
 
-    /// Lets a beginning or an end whose outcome was never recorded last until the history stops.
+    /// Extends an injection or healing whose outcome was never recorded until the history stops.
     /// Otherwise a heal that hung would seem instantaneous, and start the time limits for recovery.
     fn extend_open_change(&mut self, run_end: u64) {
         let (change, state) = match &mut self.end {
@@ -147,8 +171,14 @@ impl RecordedFault {
         nodes.iter().any(|node| audience(*node, heard_by).len() < nodes.len())
     }
 
+    /// Returns whether the fault made this node unresponsive.
     pub fn stops_node(&self, node: NodeId) -> bool {
         self.stops() && self.nodes.contains(&node)
+    }
+
+    /// Returns whether the fault blocked either direction between the nodes.
+    pub fn blocks_link(&self, one: NodeId, other: NodeId) -> bool {
+        self.partition.contains(&(one, other)) || self.partition.contains(&(other, one))
     }
 }
 
@@ -156,6 +186,7 @@ impl RecordedFault {
 #[derive(Clone, Debug, Default)]
 pub struct RecordedFaults {
     pub all: Vec<RecordedFault>,
+    /// The time of the latest event in the history.
     run_end: u64,
     /// False if the history stops before the end of the run.
     is_finished: bool,
@@ -163,25 +194,28 @@ pub struct RecordedFaults {
 
 impl RecordedFaults {
     pub fn of(events: &[HistoryEvent]) -> Self {
+        // An injection and a healing each have an event when they start, and later events with
+        // their outcome.
         let mut by_id: BTreeMap<u64, RecordedFault> = BTreeMap::new();
-        let run_end = events.iter().map(|event| event.time).max().unwrap_or(0);
         for event in events {
             let Operation::Fault(fault_event) = &event.operation else { continue };
             if fault_event.begins {
-                begin(&mut by_id, fault_event, event.time);
+                record_injection(&mut by_id, fault_event, event.time);
             } else if let Some(fault) = by_id.get_mut(&fault_event.id) {
-                let from = fault.end.map_or(event.time, |end| end.from);
-                fault.end = Some(Span { from, to: event.time });
-                fault.end_state = fault_event.state;
-                fault.end_detail.clone_from(&fault_event.detail);
-                fault.failed_starts.extend_from_slice(&fault_event.failed_starts);
+                record_healing(fault, fault_event, event.time);
             }
         }
         let mut all: Vec<RecordedFault> = by_id.into_values().collect();
+
+        // A truncated history may stop between those two events.
+        let run_end = events.iter().map(|event| event.time).max().unwrap_or(0);
         let is_finished = events.iter().any(|event| event.operation == Operation::End);
         if !is_finished {
-            all.iter_mut().for_each(|fault| fault.extend_open_change(run_end));
+            for fault in &mut all {
+                fault.extend_open_change(run_end);
+            }
         }
+
         all.sort_by_key(|fault| (fault.begin, fault.id));
         Self { all, run_end, is_finished }
     }
@@ -214,7 +248,7 @@ impl RecordedFaults {
 
     /// Returns whether some fault was active, beginning or ending at that time.
     pub fn during(&self, at: u64) -> bool {
-        self.felt().any(|fault| fault.felt(self.run_end).touches(Span { from: at, to: at }))
+        self.felt().any(|fault| fault.felt(self.run_end).touches(Span::at(at)))
     }
 
     /// Returns whether no fault began or ended within the span.
@@ -226,16 +260,21 @@ impl RecordedFaults {
 
     /// Returns the longest time within the span in which no fault began or ended.
     fn longest_steady(&self, span: Span) -> u64 {
-        let changes = self.felt().flat_map(|fault| [Some(fault.begin), fault.end]).flatten();
-        let mut changes = changes.filter_map(|change| change.meet(span)).collect::<Vec<_>>();
-        changes.sort_unstable();
-        let mut longest = 0;
-        let mut from = span.from;
-        for change in changes {
-            longest = longest.max(change.from.saturating_sub(from));
-            from = from.max(change.to);
+        let mut changes = Vec::new();
+        for fault in self.felt() {
+            changes.extend(fault.begin.meet(span));
+            changes.extend(fault.end.and_then(|end| end.meet(span)));
         }
-        longest.max(span.to.saturating_sub(from))
+        changes.sort_unstable();
+
+        // Measure the gap before each change, and the gap after the last one.
+        let mut longest = 0;
+        let mut steady_from = span.from;
+        for change in changes {
+            longest = longest.max(change.from.saturating_sub(steady_from));
+            steady_from = steady_from.max(change.to);
+        }
+        longest.max(span.to.saturating_sub(steady_from))
     }
 
     /// Returns whether the node may have been stopped at any time of the span.
@@ -245,8 +284,9 @@ impl RecordedFaults {
 
     /// Returns whether messages definitely passed from one node to the other at that time.
     pub fn passes(&self, from: NodeId, to: NodeId, at: u64) -> bool {
-        let now = Span { from: at, to: at };
-        self.felt().filter(|fault| fault.felt(self.run_end).touches(now)).all(|fault| {
+        let now = Span::at(at);
+        let mut active = self.felt().filter(|fault| fault.felt(self.run_end).touches(now));
+        active.all(|fault| {
             !fault.partition.contains(&(from, to))
                 && !fault.stops_node(from)
                 && !fault.stops_node(to)
@@ -261,29 +301,32 @@ impl RecordedFaults {
         if !self.is_finished {
             return None;
         }
-        self.felt().try_fold(0, |last, fault| {
+
+        let mut last = 0;
+        for fault in self.felt() {
             let change = if fault.lasts { fault.begin } else { fault.end? };
-            Some(last.max(change.to))
-        })
+            last = last.max(change.to);
+        }
+        Some(last)
     }
 
     /// Returns the *core* nodes: those that are running and can reach a majority at the end of the
     /// run.
     pub fn core(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        let lasting = self.felt().filter(|fault| fault.lasts).collect::<Vec<_>>();
-        let is_stopped = |node: NodeId| lasting.iter().any(|fault| fault.stops_node(node));
-        let reaches = |from: NodeId, to: NodeId| {
-            let is_partitioned = |fault: &&RecordedFault| {
-                fault.partition.contains(&(from, to)) || fault.partition.contains(&(to, from))
-            };
-            from == to || (!is_stopped(to) && !lasting.iter().any(is_partitioned))
-        };
-        let reached = |node: NodeId| nodes.iter().filter(|peer| reaches(node, **peer)).count();
-        nodes
-            .iter()
-            .copied()
-            .filter(|node| !is_stopped(*node) && reached(*node) * 2 > nodes.len())
-            .collect()
+        let lasting: Vec<&RecordedFault> = self.felt().filter(|fault| fault.lasts).collect();
+        let mut running = nodes.to_vec();
+        running.retain(|node| !lasting.iter().any(|fault| fault.stops_node(*node)));
+
+        let mut core = Vec::new();
+        for &node in &running {
+            let reached = running.iter().filter(|&&peer| {
+                peer == node || !lasting.iter().any(|fault| fault.blocks_link(node, peer))
+            });
+            if reached.count() * 2 > nodes.len() {
+                core.push(node);
+            }
+        }
+        core
     }
 
     /// Returns when the next fault began after that time, or the end of the run.
@@ -301,7 +344,7 @@ impl RecordedFaults {
     }
 }
 
-fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64) {
+fn record_injection(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64) {
     let fault = by_id.entry(event.id).or_insert_with(|| RecordedFault {
         id: event.id,
         kind: event.kind.clone(),
@@ -312,12 +355,13 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         lasts: event.lasts,
         state: event.state,
         detail: String::new(),
-        begin: Span { from: time, to: time },
+        begin: Span::at(time),
         end: None,
         end_state: FaultState::Installed,
         end_detail: String::new(),
         failed_starts: Vec::new(),
     });
+
     // The last event holds the outcome of the injection.
     fault.begin.to = time;
     fault.state = event.state;
@@ -326,11 +370,25 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
     fault.detail.clone_from(&event.detail);
 }
 
+fn record_healing(fault: &mut RecordedFault, event: &FaultEvent, time: u64) {
+    let end = fault.end.get_or_insert(Span::at(time));
+    end.to = time;
+
+    fault.end_state = event.state;
+    fault.end_detail.clone_from(&event.detail);
+    fault.failed_starts.extend_from_slice(&event.failed_starts);
+}
+
 pub fn ns(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Converts nanoseconds to milliseconds for reports.
+/// Converts nanoseconds to milliseconds for reports, rounded to three decimals.
 pub fn ms(ns: u64) -> f64 {
     (ns as f64 / 1e3).round() / 1e3
+}
+
+/// Returns the number of the second of the run that contains this time, counting from 0.
+pub fn second_of(time: u64) -> usize {
+    (time / 1_000_000_000) as usize
 }

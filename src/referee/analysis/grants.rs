@@ -1,8 +1,17 @@
-//! The grants of names and groups, and the requests that may have deleted them. A *grant* is one
-//! registration or membership, from its creation to its deletion.
+//! Collects the grants of a run, and the requests that may have deleted them.
 //!
-//! This is the only place that reads either from the history, and [`GrantEnd::may_end`] is the only
-//! rule that connects them. [`knowledge`](super::knowledge) adds when each server can have known.
+//! A *grant* is one registration of a name or one membership in a group, from its creation to its
+//! deletion. Its *key* is the name or group, and its fencing token identifies it. Responses can get
+//! lost, so the history gives three kinds of evidence:
+//!
+//! ```text
+//! register job-1 for alice: granted, token 7   a GrantRequest, and an AckedGrant
+//! unregister job-1 with token 7: no response   a GrantEnd, which may have deleted alice's grant
+//! register job-1 for bob: no response          an indeterminate GrantRequest: bob may have a grant
+//! ```
+//!
+//! [`GrantEnd::may_end`] is the only rule that connects deletions with grants.
+//! [`knowledge`](super::knowledge) adds when each server can have known of them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,8 +19,77 @@ use quorate_api::NodeId;
 
 use super::faults::Span;
 use super::ops::{self, ClientOp, OpIndex};
-use crate::shared::history::{EndResult, FailureCause, Operation, RegisterResult};
-use crate::shared::leases::LeaseHistories;
+use crate::shared::history::{
+    EndResult, FailureCause, ObjectKey, Operation, RegisterResult, WhereisResult,
+};
+use crate::shared::leases::{LeaseHistories, LeaseHistory};
+
+/// Collects the grants of names. `one_order` is true for a system with consensus.
+pub fn of_names<'a>(
+    ops: &[ClientOp<'a>],
+    one_order: bool,
+    leases: &LeaseHistories,
+    run_end: u64,
+) -> GrantIndex<'a> {
+    let owners = shown_owners(ops);
+    let mut grants = GrantIndex::default();
+    for (call, op) in ops::indexed(ops).filter(|(_, op)| op.possible()) {
+        match op.operation {
+            Operation::Register { owner, result, .. } => match result {
+                None => grants.add_request(op, call, owner, None),
+                Some(RegisterResult::Granted { token, .. } | RegisterResult::Held { token }) => {
+                    let fresh = matches!(result, Some(RegisterResult::Granted { .. }));
+                    grants.add_acked(op, call, owner, token, fresh);
+                }
+                Some(
+                    RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease,
+                ) => {}
+            },
+
+            // A renewal normally keeps its grant, but this response says that it created one.
+            Operation::Renew {
+                owner, result: Some(RegisterResult::Granted { token, .. }), ..
+            } => grants.add_request(op, call, owner, Some(token)),
+
+            Operation::Unregister { name, token, result } => {
+                let mut end = GrantEnd::new(ops, call, name, None, EndTarget::of(token));
+                if let Some(token) = token {
+                    end.token_owner = owners.get(&(name.as_str(), token.as_str())).copied();
+                }
+                grants.add_end(end, result.as_ref(), one_order);
+            }
+            _ => {}
+        }
+    }
+
+    grants.finish(ops, leases, run_end)
+}
+
+/// Collects the memberships of groups. `one_order` is true for a system with consensus.
+pub fn of_groups<'a>(
+    ops: &[ClientOp<'a>],
+    one_order: bool,
+    leases: &LeaseHistories,
+    run_end: u64,
+) -> GrantIndex<'a> {
+    let mut grants = GrantIndex::default();
+    for (call, op) in ops::indexed(ops).filter(|(_, op)| op.possible()) {
+        match op.operation {
+            Operation::Join { member, result, .. } => match result {
+                None => grants.add_request(op, call, member, None),
+                Some(joined) if joined.no_lease => {}
+                Some(joined) => grants.add_acked(op, call, member, &joined.token, joined.new),
+            },
+            Operation::Leave { group, member, token, result } => {
+                let end = GrantEnd::new(ops, call, group, Some(member), EndTarget::of(token));
+                grants.add_end(end, result.as_ref(), one_order);
+            }
+            _ => {}
+        }
+    }
+
+    grants.finish(ops, leases, run_end)
+}
 
 /// A request that created a grant, or may have.
 #[derive(Clone, Debug)]
@@ -23,13 +101,16 @@ pub struct GrantRequest<'a> {
     pub token: Option<&'a str>,
     pub lease: Option<&'a str>,
     pub call: OpIndex,
+    /// The node that received the request.
     pub home: NodeId,
     /// Period in which the grant was created, if it was.
     pub span: Span,
+    /// False if the request is *indeterminate*: it has no response.
     pub is_acked: bool,
 }
 
-/// Grant that a client knows of. In a group, the grant is a membership, and the owner a member.
+/// A grant that a client knows of, with the first response that reported it. In a group, the owner
+/// is the member. Times are nanoseconds of the run.
 #[derive(Clone, Debug)]
 pub struct AckedGrant<'a> {
     /// Name or group.
@@ -69,12 +150,24 @@ pub struct GrantEnd<'a> {
     token_owner: Option<&'a str>,
 }
 
+/// The way in which a deletion selects its grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndTarget<'a> {
-    /// The current holder according to the node.
+    /// Whichever grant the node has for the entry.
     Holder,
+    /// The grant with this fencing token.
     Token(&'a str),
+    /// All grants that are attached to this lease.
     Lease(&'a str),
+}
+
+impl<'a> EndTarget<'a> {
+    fn of(token: &'a Option<String>) -> Self {
+        match token {
+            Some(token) => Self::Token(token),
+            None => Self::Holder,
+        }
+    }
 }
 
 impl<'a> GrantEnd<'a> {
@@ -86,18 +179,16 @@ impl<'a> GrantEnd<'a> {
         target: EndTarget<'a>,
     ) -> Self {
         let op = &ops[call];
-        let node = op.node.unwrap_or_default();
-        let span = effect_span(op);
-        let acked = op.acked();
+
         Self {
             key,
             member,
             target,
             came_late: false,
-            node,
+            node: op.node.unwrap_or_default(),
             call,
-            span,
-            acked,
+            span: effect_span(op),
+            acked: op.acked(),
             ends_siblings: false,
             token_owner: None,
         }
@@ -114,26 +205,38 @@ impl<'a> GrantEnd<'a> {
     /// unknown. The grant cannot have existed before `requested`, and this request's server cannot
     /// have known of it before `known`.
     pub fn may_end(&self, owner: &str, token: Option<&str>, requested: u64, known: u64) -> bool {
+        if self.member.is_some_and(|member| member != owner) {
+            return false;
+        }
+
         let may_know = known <= self.span.to;
         match self.target {
-            _ if self.member.is_some_and(|member| member != owner) => false,
+            // A node can pick only a grant that has reached it.
             EndTarget::Holder => may_know,
+
+            // A fencing token names its grant even at a node that does not have the grant yet.
             EndTarget::Token(named) if token.is_none_or(|token| token == named) => {
                 requested <= self.span.to
             }
+
+            // The request names another grant, which may have the same owner.
             EndTarget::Token(_) => {
-                self.ends_siblings && may_know && self.token_owner.is_none_or(|it| it == owner)
+                let may_be_sibling = self.token_owner.is_none_or(|other| other == owner);
+                self.ends_siblings && may_know && may_be_sibling
             }
+
             // The lease's own history has its revocations.
             EndTarget::Lease(_) => false,
         }
     }
 }
 
-/// All grants of a run, by name or group.
+/// The grants of all names, or of all groups, by key.
 #[derive(Clone, Debug, Default)]
 pub struct GrantIndex<'a> {
+    /// Sorted by invocation.
     requests: BTreeMap<&'a str, Vec<GrantRequest<'a>>>,
+    /// Sorted by acknowledgement. Responses with the same owner and fencing token are one grant.
     granted: BTreeMap<&'a str, Vec<AckedGrant<'a>>>,
     endings: BTreeMap<&'a str, Vec<GrantEnd<'a>>>,
 }
@@ -161,10 +264,12 @@ impl<'a> GrantIndex<'a> {
         self.endings.values().flatten()
     }
 
+    /// Returns the keys that have an acknowledged grant.
     pub fn keys(&self) -> impl Iterator<Item = &'a str> {
         self.granted.keys().copied()
     }
 
+    /// Returns the requests that may have deleted any grant of the key.
     pub fn endings(&self, key: &str) -> &[GrantEnd<'a>] {
         self.endings.get(key).map_or(&[], Vec::as_slice)
     }
@@ -212,7 +317,8 @@ impl<'a> GrantIndex<'a> {
         Span { from: grant.acked, to: self.may_end_at(grant).unwrap_or(run_end).min(run_end) }
     }
 
-    /// Adds a request that has created a grant with this fencing token, or that has no response.
+    /// Adds a request that has created a grant with this fencing token. `token` is `None` if the
+    /// request has no response, and empty if the system has no fencing tokens.
     fn add_request(
         &mut self,
         op: &ClientOp<'a>,
@@ -242,7 +348,10 @@ impl<'a> GrantIndex<'a> {
         token: &'a str,
         fresh: bool,
     ) {
-        let Some(acked) = op.acked() else { return self.add_request(op, call, owner, None) };
+        let Some(acked) = op.acked() else {
+            self.add_request(op, call, owner, None);
+            return;
+        };
         if fresh {
             self.add_request(op, call, owner, Some(token));
         }
@@ -262,12 +371,16 @@ impl<'a> GrantIndex<'a> {
             lease,
             lease_ends: None,
         };
-        let of_key = self.granted.entry(key).or_default();
+
         // Without fencing tokens, each response may refer to a different grant.
-        match of_key
-            .iter_mut()
-            .find(|known| !token.is_empty() && known.token == token && known.owner == owner)
-        {
+        let of_key = self.granted.entry(key).or_default();
+        if token.is_empty() {
+            of_key.push(grant);
+            return;
+        }
+
+        // Otherwise keep the earliest response that reported the grant.
+        match of_key.iter_mut().find(|known| known.token == token && known.owner == owner) {
             Some(known) if known.acked <= acked => {}
             Some(known) => *known = grant,
             None => of_key.push(grant),
@@ -275,119 +388,85 @@ impl<'a> GrantIndex<'a> {
     }
 
     fn add_end(&mut self, mut end: GrantEnd<'a>, result: Option<&EndResult>, one_order: bool) {
+        // There was no grant to delete.
+        if matches!(result, Some(EndResult::Absent | EndResult::Never)) {
+            return;
+        }
+
         end.came_late = end.token().is_some() && result == Some(&EndResult::Before);
         end.ends_siblings = !one_order && !end.came_late;
-        match result {
-            // There was no grant to end.
-            Some(EndResult::Absent | EndResult::Never) => {}
-            Some(EndResult::Now | EndResult::Before) | None => {
-                self.endings.entry(end.key).or_default().push(end)
-            }
-        }
+        self.endings.entry(end.key).or_default().push(end);
     }
 
-    /// Records lease expiries and revocations on the grants attached to those leases.
-    fn end_with_leases(
-        &mut self,
-        ops: &[ClientOp<'a>],
-        of_names: bool,
-        leases: &LeaseHistories,
-        run_end: u64,
-    ) {
+    /// Applies the end of each lease to its grants, and sorts the grants.
+    fn finish(mut self, ops: &[ClientOp<'a>], leases: &LeaseHistories, run_end: u64) -> Self {
         for grant in self.granted.values_mut().flatten() {
-            let Some(lease) = grant.lease.and_then(|lease| leases.get(lease)) else { continue };
-            grant.lease_ends = Some(lease.may_end()).filter(|end| *end < run_end);
-
-            let revoked = lease
-                .revoked
-                .and_then(|revoked| Some((revoked.at, revoked.invoked, revoked.acked?.1)));
-            let reported = lease.reported_ended.map(|reported| {
-                (reported.invoked_at, lease.may_end().min(reported.time), reported.time)
-            });
-            for (event, from, to) in revoked.into_iter().chain(reported) {
-                let Some(call) = ops::invoked_by(ops, event) else {
-                    continue;
-                };
-                let member = (!of_names).then_some(grant.owner);
-                let end =
-                    GrantEnd::new(ops, call, grant.key, member, EndTarget::Token(grant.token));
-                let end = GrantEnd { span: Span { from, to }, acked: Some(to), ..end };
-                self.endings.entry(grant.key).or_default().push(end);
+            let Some(lease) = grant.lease.and_then(|id| leases.get(id)) else { continue };
+            let may_end = lease.may_end();
+            if may_end < run_end {
+                grant.lease_ends = Some(may_end);
             }
+            self.endings.entry(grant.key).or_default().extend(ends_by_lease(ops, grant, lease));
         }
+
+        for of_key in self.granted.values_mut() {
+            of_key.sort_by_key(|grant| grant.acked);
+        }
+        self
     }
 }
 
-/// Collects the grants of names, or else the memberships of groups.
-pub fn collect<'a>(
-    ops: &[ClientOp<'a>],
-    of_names: bool,
-    one_order: bool,
-    leases: &LeaseHistories,
-    run_end: u64,
-) -> GrantIndex<'a> {
-    let owners: HashMap<_, _> = ops.iter().filter_map(|op| shown_owner(op.operation)).collect();
-    let target =
-        |token: &'a Option<String>| token.as_deref().map_or(EndTarget::Holder, EndTarget::Token);
-    let mut grants = GrantIndex::default();
-    for (call, op) in ops::indexed(ops).filter(|(_, op)| op.possible()) {
-        match op.operation {
-            Operation::Register { owner, result, .. } if of_names => match result {
-                None => grants.add_request(op, call, owner, None),
-                Some(RegisterResult::Granted { token, .. }) => {
-                    grants.add_acked(op, call, owner, token, true)
-                }
-                Some(RegisterResult::Held { token }) => {
-                    grants.add_acked(op, call, owner, token, false)
-                }
-                Some(
-                    RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease,
-                ) => {}
-            },
-            Operation::Renew {
-                owner, result: Some(RegisterResult::Granted { token, .. }), ..
-            } if of_names => {
-                grants.add_request(op, call, owner, Some(token));
-            }
-            Operation::Join { member, result, .. } if !of_names => match result {
-                None => grants.add_request(op, call, member, None),
-                Some(joined) if joined.no_lease => {}
-                Some(joined) => grants.add_acked(op, call, member, &joined.token, joined.new),
-            },
-            Operation::Unregister { name, token, result } if of_names => {
-                let mut end = GrantEnd::new(ops, call, name, None, target(token));
-                end.token_owner =
-                    end.token().and_then(|token| owners.get(&(name.as_str(), token)).copied());
-                grants.add_end(end, result.as_ref(), one_order);
-            }
-            Operation::Leave { group, member, token, result } if !of_names => {
-                let end = GrantEnd::new(ops, call, group, Some(member), target(token));
-                grants.add_end(end, result.as_ref(), one_order);
-            }
-            _ => {}
-        }
+/// Returns the operations that prove that the grant's lease has ended, as deletions of the grant.
+fn ends_by_lease<'a>(
+    ops: &[ClientOp],
+    grant: &AckedGrant<'a>,
+    lease: &LeaseHistory,
+) -> Vec<GrantEnd<'a>> {
+    let is_membership = matches!(ops[grant.op].key(), ObjectKey::Group(_));
+    let member = if is_membership { Some(grant.owner) } else { None };
+    let deletion = |invocation: usize, span: Span| {
+        let call = ops::invoked_by(ops, invocation)?;
+        let end = GrantEnd::new(ops, call, grant.key, member, EndTarget::Token(grant.token));
+        Some(GrantEnd { span, acked: Some(span.to), ..end })
+    };
+
+    let mut ends = Vec::new();
+    if let Some(revoked) = lease.revoked
+        && let Some((_, acked)) = revoked.acked
+    {
+        ends.extend(deletion(revoked.at, Span { from: revoked.invoked, to: acked }));
     }
-    grants.end_with_leases(ops, of_names, leases, run_end);
-    grants.granted.values_mut().for_each(|of| of.sort_by_key(|grant| grant.acked));
-    grants
+
+    // A keep-alive only discovers the end, which may have happened before the keep-alive was sent.
+    if let Some(reported) = lease.reported_ended {
+        let from = lease.may_end().min(reported.time);
+        ends.extend(deletion(reported.invoked_at, Span { from, to: reported.time }));
+    }
+    ends
 }
 
-/// Returns the name and the fencing token that a response shows, and their owner.
-fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
-    match operation {
-        Operation::Register { name, owner, result, .. }
-        | Operation::Renew { name, owner, result, .. } => match result.as_ref()? {
-            RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
-                Some(((name, token), owner))
-            }
-            RegisterResult::Taken { owner, token } => Some(((name, token), owner)),
-            RegisterResult::Stale | RegisterResult::NoLease => None,
-        },
-        Operation::Whereis { name, result: Some(found) } => {
-            Some(((name, found.token.as_deref()?), found.owner.as_deref()?))
-        }
-        _ => None,
+/// Returns the owners that responses have shown, by name and fencing token.
+fn shown_owners<'a>(ops: &[ClientOp<'a>]) -> HashMap<(&'a str, &'a str), &'a str> {
+    let mut owners = HashMap::new();
+    for op in ops {
+        let (owner, token) = match op.operation {
+            Operation::Register { owner, result: Some(result), .. }
+            | Operation::Renew { owner, result: Some(result), .. } => match result {
+                RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
+                    (owner, token)
+                }
+                RegisterResult::Taken { owner, token } => (owner, token),
+                RegisterResult::Stale | RegisterResult::NoLease => continue,
+            },
+            Operation::Whereis {
+                result: Some(WhereisResult { owner: Some(owner), token: Some(token) }),
+                ..
+            } => (owner, token),
+            _ => continue,
+        };
+        owners.insert((op.key().as_str(), token.as_str()), owner.as_str());
     }
+    owners
 }
 
 /// Returns the period in which an operation can have taken effect. Without a response the period is

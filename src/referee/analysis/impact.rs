@@ -1,5 +1,14 @@
-//! The impact of the faults on applications, in each place: a region, or a side of a partition.
-//! This is `impact` and `lock` in `report.json`.
+//! Computes the impact of the faults on applications, which is `impact` and `lock` in
+//! `report.json`.
+//!
+//! The impact depends on where an application runs, so the figures are given for each *place*: a
+//! region if the run has regions, and otherwise the majority or the minority side of the
+//! partitions.
+//!
+//! A *trouble* is a period in which something was wrong at one server: writes failed, for example,
+//! or a list of services was out of date. The *downtime* of a place combines the troubles of its
+//! servers. If writes fail at server 1 from 10 s to 14 s and at server 2 from 12 s to 15 s, a place
+//! with both servers has a downtime of 5 s.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +19,10 @@ use super::applications::{ApplicationLog, ListErrors};
 use super::availability::is_write;
 use super::connectivity::{self, Connectivity};
 use super::faults::{RecordedFault, Span, ms};
+use super::grants::AckedGrant;
 use super::latency::Quantiles;
 use super::ops::ClientOp;
-use super::spans::{SpansByNode, difference, intersection, total, union};
+use super::spans::{SpansByNode, complement, difference, intersection, total, union};
 use super::timeline::Timeline;
 use super::{coverage, losses, outages};
 use crate::shared::faults::actions::ActionName;
@@ -79,6 +89,7 @@ pub struct Downtime {
 }
 
 impl Downtime {
+    /// Returns the downtime of the lock with the longest single period.
     fn worst(all: impl Iterator<Item = Vec<Span>>) -> Self {
         let worst = all.max_by_key(|periods| periods.iter().map(|span| span.len()).max());
         let periods = worst.unwrap_or_default();
@@ -107,6 +118,7 @@ pub struct LatencyChange {
     pub in_faults: Option<Quantiles>,
 }
 
+/// The acknowledged registrations and joins that no server has at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct LostWrites {
     pub count: usize,
@@ -123,110 +135,208 @@ struct Place {
 
 /// Returns the figures of each place.
 pub fn find(timeline: &Timeline, applications: Option<&ApplicationLog>) -> Vec<PlaceImpact> {
-    let is_read = |op: &ClientOp| op.operation.is_read();
-    let is_grant =
-        |op: &ClientOp| is_write(op) && matches!(op.operation, Operation::Register { .. });
-    let is_join = |op: &ClientOp| is_write(op) && matches!(op.operation, Operation::Join { .. });
-    let stopped = by_node(timeline, |node| outages::down(timeline, node));
-    let [no_writes, no_reads] = [is_write, is_read].map(|is_chosen: fn(&ClientOp) -> bool| {
-        timeline.ops.iter().any(is_chosen).then(|| outages::of_servers(timeline, is_chosen))
-    });
-    let lasting = losses::lasting_grants(timeline);
-    let lists = applications.map(|log| by_node(timeline, |node| log.list_errors(timeline, node)));
-    let lists_in_faults = timeline.faults.felt().next().and(lists.as_ref());
+    let troubles = RunTroubles::of(timeline, applications);
+    places(timeline).into_iter().map(|place| troubles.impact_on(place)).collect()
+}
 
-    // A key that nobody could read at the end may be lost too, so "never" would not be known.
-    let has_read_all = coverage::unread_at_end(timeline).is_empty();
+/// The troubles of all servers, which are computed once and then divided among the places.
+struct RunTroubles<'t> {
+    timeline: &'t Timeline<'t>,
+    applications: Option<&'t ApplicationLog<'t>>,
+    stopped: SpansByNode,
+    /// The outages of each server. `None` if the run has no request of that kind.
+    no_writes: Option<SpansByNode>,
+    no_reads: Option<SpansByNode>,
+    /// The errors in the list of services beside each server. `None` without applications.
+    list_errors: Option<BTreeMap<NodeId, ListErrors>>,
+    /// The grants that must exist at the end, each with whether it is lost.
+    lasting_grants: Vec<(&'t AckedGrant<'t>, bool)>,
+    /// False if some key could not be read at the end.
+    has_read_all: bool,
+}
 
-    let figures = |place: Place| {
-        let of_clients =
-            |spans: &dyn Fn(NodeId) -> Vec<Span>| place.client_downtime(&by_node(timeline, spans));
-        let with_failover =
-            |request, of_servers: &Option<SpansByNode>| match (applications, of_servers) {
-                (Some(log), _) => Some(of_clients(&|home| log.blocked(request, home))),
-                (None, Some(all)) => {
-                    Some(of_clients(&|home| outages::with_failover(timeline, home, all)))
-                }
-                (None, None) => None,
-            };
-        let of_lists = |lists: Option<&BTreeMap<_, _>>, spans: fn(&ListErrors) -> &[Span]| {
-            lists.map(|all| of_clients(&|home| spans(&all[&home]).to_vec()))
-        };
-        let here = lasting.iter().filter(|(grant, _)| place.has(grant.node, grant.invoked));
-        let lost = here.filter(|(_, is_lost)| *is_lost).map(|(grant, _)| *grant);
-        let lost_writes = LostWrites {
-            count: lost.clone().count(),
-            in_conflicts: lost.filter(|grant| timeline.is_recorded_loser(grant)).count(),
-        };
-        let knows_losses = lost_writes.count > 0 || (has_read_all && !lasting.is_empty());
+impl<'t> RunTroubles<'t> {
+    fn of(timeline: &'t Timeline<'t>, applications: Option<&'t ApplicationLog<'t>>) -> Self {
+        Self {
+            timeline,
+            applications,
+            stopped: by_node(timeline, |node| outages::down(timeline, node)),
+            no_writes: outages_if_requested(timeline, is_write),
+            no_reads: outages_if_requested(timeline, is_read),
+            list_errors: applications
+                .map(|log| by_node(timeline, |node| log.list_errors(timeline, node))),
+            lasting_grants: losses::lasting_grants(timeline),
+            has_read_all: coverage::unread_at_end(timeline).is_empty(),
+        }
+    }
+
+    fn impact_on(&self, place: Place) -> PlaceImpact {
+        let timeline = self.timeline;
+
+        // Two of the figures about the list of services are given only for a run with faults.
+        let mut new_service_invisible = None;
+        let mut dead_listed = None;
+        if timeline.faults.felt().next().is_some() {
+            new_service_invisible = self.list_downtime(&place, |errors| &errors.new_invisible);
+            dead_listed = self.list_downtime(&place, |errors| &errors.dead_listed);
+        }
+
         PlaceImpact {
-            write_outage: with_failover(RequestKind::Write, &no_writes),
-            read_outage: with_failover(RequestKind::Read, &no_reads),
-            no_writes: no_writes.as_ref().map(|outages| place.downtime(outages, &stopped)),
-            no_reads: no_reads.as_ref().map(|outages| place.downtime(outages, &stopped)),
+            write_outage: self.downtime_with_failover(&place, RequestKind::Write),
+            read_outage: self.downtime_with_failover(&place, RequestKind::Read),
+            no_writes: self.downtime_without_failover(&place, RequestKind::Write),
+            no_reads: self.downtime_without_failover(&place, RequestKind::Read),
+
             write_latency: place.latency(timeline, is_write),
-            register_latency: place.latency(timeline, is_grant),
+            register_latency: place.latency(timeline, is_registration),
             join_latency: place.latency(timeline, is_join),
             read_latency: place.latency(timeline, is_read),
-            lost_writes: knows_losses.then_some(lost_writes),
-            service_missing: of_lists(lists.as_ref(), |errors| &errors.missing),
-            reachable_service_missing: of_lists(lists.as_ref(), |errors| &errors.reachable_missing),
-            new_service_invisible: of_lists(lists_in_faults, |errors| &errors.new_invisible),
-            dead_listed: of_lists(lists_in_faults, |errors| &errors.dead_listed),
+
+            lost_writes: self.lost_writes(&place),
+            service_missing: self.list_downtime(&place, |errors| &errors.missing),
+            reachable_service_missing: self
+                .list_downtime(&place, |errors| &errors.reachable_missing),
+            new_service_invisible,
+            dead_listed,
             place: place.name,
         }
-    };
-    places(timeline).into_iter().map(figures).collect()
+    }
+
+    fn downtime_with_failover(&self, place: &Place, request: RequestKind) -> Option<Downtime> {
+        // Applications really fail over. Without them, the servers' outages give an estimate.
+        let timeline = self.timeline;
+        let troubles = match self.applications {
+            Some(log) => by_node(timeline, |home| log.blocked(request, home)),
+            None => {
+                let of_servers = self.server_outages(request)?;
+                by_node(timeline, |home| outages::with_failover(timeline, home, of_servers))
+            }
+        };
+        Some(place.client_downtime(&troubles))
+    }
+
+    fn downtime_without_failover(&self, place: &Place, request: RequestKind) -> Option<Downtime> {
+        Some(place.downtime(self.server_outages(request)?, &self.stopped))
+    }
+
+    fn server_outages(&self, request: RequestKind) -> Option<&SpansByNode> {
+        match request {
+            RequestKind::Write => self.no_writes.as_ref(),
+            RequestKind::Read => self.no_reads.as_ref(),
+        }
+    }
+
+    /// Returns the downtime for one kind of error in the lists of services.
+    fn list_downtime(&self, place: &Place, select: fn(&ListErrors) -> &[Span]) -> Option<Downtime> {
+        let errors = self.list_errors.as_ref()?;
+        let troubles = by_node(self.timeline, |home| select(&errors[&home]).to_vec());
+        Some(place.client_downtime(&troubles))
+    }
+
+    /// Counts the lost writes that the place had acknowledged. Returns `None` if the run cannot
+    /// tell.
+    fn lost_writes(&self, place: &Place) -> Option<LostWrites> {
+        let mut lost = LostWrites { count: 0, in_conflicts: 0 };
+        for &(grant, is_lost) in &self.lasting_grants {
+            if is_lost && place.has(grant.node, grant.invoked) {
+                lost.count += 1;
+                if self.timeline.is_recorded_loser(grant) {
+                    lost.in_conflicts += 1;
+                }
+            }
+        }
+
+        // A count of zero needs evidence: a key that nobody could read at the end may be lost too.
+        let has_checked_all = self.has_read_all && !self.lasting_grants.is_empty();
+        if lost.count > 0 || has_checked_all { Some(lost) } else { None }
+    }
+}
+
+fn outages_if_requested(
+    timeline: &Timeline,
+    is_chosen: fn(&ClientOp) -> bool,
+) -> Option<SpansByNode> {
+    if !timeline.ops.iter().any(is_chosen) {
+        return None;
+    }
+    Some(outages::of_servers(timeline, is_chosen))
+}
+
+fn is_read(op: &ClientOp) -> bool {
+    op.operation.is_read()
+}
+
+fn is_registration(op: &ClientOp) -> bool {
+    is_write(op) && matches!(op.operation, Operation::Register { .. })
+}
+
+fn is_join(op: &ClientOp) -> bool {
+    is_write(op) && matches!(op.operation, Operation::Join { .. })
 }
 
 fn by_node<T>(timeline: &Timeline, value: impl Fn(NodeId) -> T) -> BTreeMap<NodeId, T> {
     timeline.run.header.nodes.iter().map(|node| (*node, value(*node))).collect()
 }
 
-/// Returns the regions, or else the sides. A server stays on its side until the next fault
-/// begins, so that its recovery counts for the same side.
+/// Returns the regions, or else the sides.
 fn places(timeline: &Timeline) -> Vec<Place> {
-    let always = || vec![Span { from: 0, to: u64::MAX }];
     let regions = &timeline.run.header.regions;
-    if !regions.is_empty() {
-        let members = |servers: &[NodeId]| servers.iter().map(|node| (*node, always())).collect();
-        let regions = regions.0.iter();
-        return regions
-            .map(|it| Place { name: it.name.clone(), members: members(&it.servers) })
-            .collect();
+    if regions.is_empty() {
+        return sides(timeline);
+    }
+    regions.0.iter().map(|region| Place::fixed(&region.name, &region.servers)).collect()
+}
+
+/// Returns the majority and the minority, or a single place if one of them never had a server.
+fn sides(timeline: &Timeline) -> Vec<Place> {
+    let periods = periods_with_recovery(timeline);
+    let minority = by_node(timeline, |node| {
+        let cut_off = periods.iter().filter(|(_, state)| !state.reaches_majority(node));
+        union(cut_off.map(|(span, _)| *span))
+    });
+    let majority = by_node(timeline, |node| complement(&minority[&node]));
+
+    if minority.values().all(Vec::is_empty) || majority.values().all(Vec::is_empty) {
+        return vec![Place::fixed(EVERYWHERE, &timeline.run.header.nodes)];
     }
 
-    let mut broken = connectivity::periods(timeline);
-    broken.retain(|(span, state)| {
-        state.is_broken() || state.faults.iter().any(|fault| fault.begin.from == span.from)
-    });
-    let starts: Vec<u64> = broken.iter().map(|(span, _)| span.from).collect();
-    for (at, (span, _)) in broken.iter_mut().enumerate() {
-        let from = if at == 0 { 0 } else { span.from };
-        *span = Span { from, to: starts.get(at + 1).copied().unwrap_or(u64::MAX) };
-    }
-    let cut_off = by_node(timeline, |node| {
-        union(
-            broken.iter().filter(|(_, state)| !state.reaches_majority(node)).map(|(span, _)| *span),
-        )
-    });
-    let others = by_node(timeline, |node| difference(&always(), &cut_off[&node]));
-    if [&cut_off, &others].iter().any(|side| side.values().all(Vec::is_empty)) {
-        return vec![Place {
-            name: EVERYWHERE.to_owned(),
-            members: by_node(timeline, |_| always()),
-        }];
-    }
-
-    let is_minority = broken.iter().map(|(_, state)| state).all(Connectivity::has_majority);
-    let name = if is_minority { "minority" } else { NO_MAJORITY };
+    let always_has_majority = periods.iter().all(|(_, state)| state.has_majority());
+    let minority_name = if always_has_majority { "minority" } else { NO_MAJORITY };
     vec![
-        Place { name: "majority".to_owned(), members: others },
-        Place { name: name.to_owned(), members: cut_off },
+        Place { name: "majority".to_owned(), members: majority },
+        Place { name: minority_name.to_owned(), members: minority },
     ]
 }
 
+/// Returns the periods in which a server or link was down or a fault began, stretched to cover the
+/// whole run. A server thus stays on its side until the next fault begins, so that its recovery
+/// counts for the same side.
+fn periods_with_recovery<'t>(timeline: &'t Timeline) -> Vec<(Span, Connectivity<'t>)> {
+    let mut periods = connectivity::periods(timeline);
+    periods.retain(|(span, state)| {
+        state.is_broken() || state.faults.iter().any(|fault| fault.begin.from == span.from)
+    });
+
+    let mut next_begins = u64::MAX;
+    for (span, _) in periods.iter_mut().rev() {
+        span.to = next_begins;
+        next_begins = span.from;
+    }
+    if let Some((first, _)) = periods.first_mut() {
+        first.from = 0;
+    }
+    periods
+}
+
 impl Place {
+    /// Returns a place that has the same servers throughout the run.
+    fn fixed(name: &str, servers: &[NodeId]) -> Self {
+        let always = Span { from: 0, to: u64::MAX };
+        let members = servers.iter().map(|node| (*node, vec![always])).collect();
+        Self { name: name.to_owned(), members }
+    }
+
+    /// Returns whether the server belonged to the place at that time.
     fn has(&self, node: Option<NodeId>, at: u64) -> bool {
         let spans = node.and_then(|node| self.members.get(&node));
         spans.is_some_and(|spans| spans.iter().any(|span| (span.from..span.to).contains(&at)))
@@ -260,49 +370,81 @@ impl Place {
     /// Adds up the times in which a running server of the place had the trouble, and those in which
     /// all its servers had it. The clients of a stopped server would move to one of its neighbours.
     fn downtime(&self, troubles: &SpansByNode, stopped: &SpansByNode) -> Downtime {
-        let members = self.members.iter();
-        let running: SpansByNode =
-            members.map(|(node, spans)| (*node, difference(spans, &stopped[node]))).collect();
-        let own = while_present(troubles, &running);
-        let anywhere = union(self.members.values().flatten().copied());
-        let spared =
-            self.members.iter().flat_map(|(node, spans)| difference(spans, &troubles[node]));
-        let at_all = difference(&anywhere, &union(spared));
-        let periods = union(own.values().flatten().copied().chain(at_all));
+        let mut running = SpansByNode::new();
+        let mut spared = Vec::new();
+        for (node, present) in &self.members {
+            running.insert(*node, difference(present, &stopped[node]));
+            spared.extend(difference(present, &troubles[node]));
+        }
+        let while_running = while_present(troubles, &running);
 
+        // All servers had the trouble whenever the place had servers, and none of them was spared.
+        let has_servers = union(self.members.values().flatten().copied());
+        let at_all_servers = difference(&has_servers, &spared);
+
+        let periods = union(while_running.values().flatten().copied().chain(at_all_servers));
         let longest = longest(&periods);
-        Downtime { only_at: only_at(longest, &own, &running), ..Downtime::of(&periods, longest) }
+        Downtime {
+            only_at: only_at(longest, &while_running, &running),
+            ..Downtime::of(&periods, longest)
+        }
     }
 
+    /// Returns the latency of the chosen requests that the place served, or `None` if there is no
+    /// sample.
     fn latency(
         &self,
         timeline: &Timeline,
         is_chosen: fn(&ClientOp) -> bool,
     ) -> Option<LatencyChange> {
-        let end = timeline.run_end();
-        let felt = union(timeline.faults.felt().map(|fault| fault.felt(end)));
-        let served = timeline.ops.iter().filter(|op| op.acked().is_some() && is_chosen(op));
-        let served: Vec<Span> =
-            served.filter(|op| self.has(op.node, op.invoked)).map(ClientOp::span).collect();
-        let no_fault = served.iter().filter(|span| !felt.iter().any(|felt| felt.touches(**span)));
-        let during = |fault: &RecordedFault| {
-            // An orderly restart consists only of its beginning and its end.
-            let Span { from, to } = match fault.action {
-                ActionName::Terminate => fault.felt(end),
-                _ => fault.in_force(end)?,
-            };
-            let within = served.iter().filter(|span| from <= span.from && span.to <= to);
-            Quantiles::of(within.map(|span| span.len()).collect())
-        };
-        let rank = |it: &Quantiles| (it.count >= SAMPLES_MIN, (it.p50_ms * 1e3) as u64);
-        let found = LatencyChange {
-            no_fault: Quantiles::of(no_fault.map(|span| span.len()).collect()),
-            in_faults: timeline.faults.felt().filter_map(during).max_by_key(rank),
-        };
-        found.no_fault.or(found.in_faults).map(|_| found)
+        let served: Vec<Span> = timeline
+            .ops
+            .iter()
+            .filter(|op| op.acked().is_some() && is_chosen(op) && self.has(op.node, op.invoked))
+            .map(ClientOp::span)
+            .collect();
+
+        let no_fault = latency_outside_faults(timeline, &served);
+
+        // Faults with enough samples rank above all others, and then the median in microseconds
+        // decides.
+        let in_faults = timeline
+            .faults
+            .felt()
+            .filter_map(|fault| latency_during(timeline, fault, &served))
+            .max_by_key(|latency| (latency.count >= SAMPLES_MIN, (latency.p50_ms * 1e3) as u64));
+
+        if no_fault.is_none() && in_faults.is_none() {
+            return None;
+        }
+        Some(LatencyChange { no_fault, in_faults })
     }
 }
 
+fn latency_outside_faults(timeline: &Timeline, requests: &[Span]) -> Option<Quantiles> {
+    let faults = union(timeline.faults.felt().map(|fault| fault.felt(timeline.run_end())));
+    let outside =
+        requests.iter().filter(|request| !faults.iter().any(|fault| fault.touches(**request)));
+    Quantiles::of(outside.map(|request| request.len()).collect())
+}
+
+fn latency_during(
+    timeline: &Timeline,
+    fault: &RecordedFault,
+    requests: &[Span],
+) -> Option<Quantiles> {
+    // An orderly restart consists only of its beginning and its end.
+    let active = match fault.action {
+        ActionName::Terminate => fault.felt(timeline.run_end()),
+        _ => fault.in_force(timeline.run_end())?,
+    };
+
+    let within =
+        requests.iter().filter(|request| active.from <= request.from && request.to <= active.to);
+    Quantiles::of(within.map(|request| request.len()).collect())
+}
+
+/// Limits each server's troubles to the periods in which it was present.
 fn while_present(troubles: &SpansByNode, present: &SpansByNode) -> SpansByNode {
     present.iter().map(|(node, spans)| (*node, intersection(&troubles[node], spans))).collect()
 }
@@ -316,6 +458,7 @@ fn only_at(period: Span, troubles: &SpansByNode, present: &SpansByNode) -> Vec<N
     if affected.len() == all { Vec::new() } else { affected }
 }
 
+/// Returns whether the spans cover more than half of the period.
 fn covers_half(spans: &[Span], period: Span) -> bool {
     total(&intersection(spans, &[period])) * 2 > period.len()
 }

@@ -1,4 +1,8 @@
-//! The outcomes of registrations that were in flight when a partition began.
+//! Finds out what became of the registrations that were in flight when a partition began.
+//!
+//! The teaching models use this to show how commit protocols fail. For example, a partition in the
+//! middle of a two-phase commit can leave a node that has locked the name, and cannot learn the
+//! decision until the partition heals.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +11,7 @@ use serde::Serialize;
 
 use super::faults::RecordedFault;
 use super::ops::{ClientOp, OpOutcome};
-use super::timeline::Timeline;
+use super::timeline::{ObservedView, Timeline};
 use crate::shared::history::{FailureCause, ObjectKey, Operation};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -32,23 +36,27 @@ pub enum InterruptionOutcome {
 }
 
 pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
-    let partitions =
-        timeline.faults.felt().filter(|fault| fault.separates(&timeline.run.header.nodes));
+    let nodes = &timeline.run.header.nodes;
     let mut found = Vec::new();
-    for fault in partitions {
-        let begun = timeline.ops.partition_point(|op| op.invoked <= fault.begin.to);
-        let pending = timeline.ops[..begun]
-            .iter()
-            .filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
-        found.extend(pending.filter_map(|op| {
-            let Operation::Register { name, owner, .. } = op.operation else { return None };
-            let outcome = outcome_of(timeline, fault, op, name, owner)?;
-            Some(InterruptedRegistration { name: name.clone(), owner: owner.clone(), outcome })
-        }));
+    for fault in timeline.faults.felt().filter(|fault| fault.separates(nodes)) {
+        // A request was in flight if it overlaps the injection of the partition.
+        let sent = timeline.ops.partition_point(|op| op.invoked <= fault.begin.to);
+        for op in timeline.ops[..sent].iter().filter(|op| op.span().to >= fault.begin.from) {
+            if let Operation::Register { name, owner, .. } = op.operation
+                && let Some(outcome) = outcome_of(timeline, fault, op, name, owner)
+            {
+                found.push(InterruptedRegistration {
+                    name: name.clone(),
+                    owner: owner.clone(),
+                    outcome,
+                });
+            }
+        }
     }
     found
 }
 
+/// Returns `None` if the partition had no visible effect on the registration.
 fn outcome_of(
     timeline: &Timeline,
     fault: &RecordedFault,
@@ -56,46 +64,71 @@ fn outcome_of(
     name: &str,
     owner: &str,
 ) -> Option<InterruptionOutcome> {
-    let (committed, aborted) = at_end(timeline, name, owner);
-    if !committed.is_empty() && !aborted.is_empty() {
-        return Some(InterruptionOutcome::Split { committed, aborted });
+    if let Some(split) = split_at_end(timeline, name, owner) {
+        return Some(split);
     }
     if let Some(node) = locked_at(timeline, fault, name) {
         return Some(InterruptionOutcome::Locked { node });
     }
+
+    // The other outcomes explain what happened to a client that does not know the result.
     if op.outcome != OpOutcome::Info {
         return None;
     }
-    let mut views = timeline.views[timeline.showing(name)].iter();
-    if views.any(|seen| seen.view.names.get(name).is_some_and(|held| held.0 == owner)) {
+
+    let views = &timeline.views[timeline.showing(name)];
+    if views.iter().any(|seen| shows_owner(seen, name, owner)) {
         return Some(InterruptionOutcome::Finished);
     }
+
     let next = timeline.names.of(name).iter().find(|grant| grant.acked > op.invoked)?;
-    (next.owner != owner).then(|| InterruptionOutcome::Overwritten { by: next.owner.to_owned() })
+    if next.owner == owner {
+        return None;
+    }
+    Some(InterruptionOutcome::Overwritten { by: next.owner.to_owned() })
 }
 
-/// Returns the nodes that show this owner at the end, and those that do not.
-fn at_end(timeline: &Timeline, name: &str, owner: &str) -> (Vec<NodeId>, Vec<NodeId>) {
-    let Some(from) = timeline.final_from(ObjectKey::Name(name)) else { return Default::default() };
-    let mut last = BTreeMap::new();
+/// Returns a split if some nodes show this owner in their last view, and others do not.
+fn split_at_end(timeline: &Timeline, name: &str, owner: &str) -> Option<InterruptionOutcome> {
+    let from = timeline.final_from(ObjectKey::Name(name))?;
+    let mut has_owner = BTreeMap::new();
     for seen in timeline.views_from(from).filter(|seen| timeline.in_core(seen.node)) {
-        last.insert(seen.node, seen.view.names.get(name).is_some_and(|held| held.0 == owner));
+        has_owner.insert(seen.node, shows_owner(seen, name, owner));
     }
-    last.keys().copied().partition(|node| last[node])
+
+    let (committed, aborted): (Vec<NodeId>, Vec<NodeId>) =
+        has_owner.keys().partition(|node| has_owner[*node]);
+    if committed.is_empty() || aborted.is_empty() {
+        return None;
+    }
+    Some(InterruptionOutcome::Split { committed, aborted })
+}
+
+fn shows_owner(seen: &ObservedView, name: &str, owner: &str) -> bool {
+    seen.view.names.get(name).is_some_and(|(shown, _)| shown == owner)
 }
 
 /// Returns a node that rejected a read of the name as locked, and served no such read during the
 /// partition. Only the error proves a lock, because contention can delay a read just as long.
 fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<NodeId> {
-    let span = fault.in_force(timeline.run_end())?;
-    let begin = timeline.ops.partition_point(|op| op.invoked < span.from);
-    let during = timeline.ops[begin..].iter().take_while(|op| op.invoked < span.to);
-    let reads = during.filter(|op| {
-        matches!(op.operation, Operation::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to)
-    });
-    let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
-    let (responded, rejected): (Vec<&ClientOp>, Vec<&ClientOp>) =
-        of_name.partition(|op| op.outcome == OpOutcome::Ok);
-    let locked = rejected.iter().filter(|op| op.cause == Some(FailureCause::Locked));
-    locked.filter_map(|op| op.node).find(|node| responded.iter().all(|op| op.node != Some(*node)))
+    let partition = fault.in_force(timeline.run_end())?;
+    let first = timeline.ops.partition_point(|op| op.invoked < partition.from);
+    let sent_during = timeline.ops[first..].iter().take_while(|op| op.invoked < partition.to);
+
+    let mut served = Vec::new();
+    let mut locked = Vec::new();
+    for op in sent_during.filter(|op| op.span().to < partition.to) {
+        let Operation::Whereis { name: read_name, .. } = op.operation else { continue };
+        if read_name != name {
+            continue;
+        }
+
+        if op.outcome == OpOutcome::Ok {
+            served.extend(op.node);
+        } else if op.cause == Some(FailureCause::Locked) {
+            locked.extend(op.node);
+        }
+    }
+
+    locked.into_iter().find(|node| !served.contains(node))
 }

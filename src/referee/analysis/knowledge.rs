@@ -1,9 +1,24 @@
-//! Infers which grants of one entry each viewpoint must have known, and when it is allowed to omit
-//! one.
+//! Infers what each node must have known about one entry (a name, or a member of a group). Without
+//! this, a node that lost a write could not be distinguished from one that had not received it yet.
 //!
-//! Invariants: once a viewpoint *knows* a grant, it either has the grant or has seen it deleted.
-//! Once the grant is *gone* there, it is deleted permanently. A grant is not gone if its lease is
-//! merely hidden (protocol A1), or if an older grant shadows it (A4).
+//! A *grant* is one registration or membership, identified here by its position in
+//! [`EntryHistory::grants`]. A *viewpoint* is one incarnation of a node, or the whole cluster for
+//! totally ordered responses. An *observation* says what a viewpoint showed of the entry, during
+//! one or more spans called *looks*. For each grant and viewpoint, this module finds two times:
+//!
+//! - From the first, the viewpoint *knows* the grant: it has the grant, or has seen it deleted.
+//! - From the second, the grant is *gone* there: it is deleted permanently.
+//!
+//! ```text
+//! at 1 s  node 1 grants job-1 to alice
+//! at 2 s  node 2 shows alice            node 2 knows the grant
+//! at 4 s  node 2 shows no owner         the grant is gone at node 2
+//! at 5 s  node 2 shows alice            a violation: the grant has come back
+//! ```
+//!
+//! Without consensus, an absence does not always prove that a grant is gone. A node *hides* a grant
+//! while it cannot tell whether the lease is alive (protocol A1), and an older grant of another
+//! owner, a *competitor*, can *shadow* it (A4). In both cases the grant may rightly return.
 
 use std::collections::BTreeMap;
 
@@ -32,9 +47,10 @@ pub struct KnownSince {
     pub basis: Basis,
 }
 
+/// The evidence for an inference.
 #[derive(Clone, Copy, Debug)]
 pub enum Basis {
-    /// The viewpoint showed it. Holds the index of the observation and the span of the observation.
+    /// The viewpoint showed it in this observation, during this look.
     Observation(ObservationIndex, Span),
     /// The viewpoint acknowledged this operation, which deleted the grant.
     Acknowledged(OpIndex),
@@ -42,13 +58,18 @@ pub enum Basis {
     Due(OpIndex),
 }
 
+/// The inferences about one entry.
+///
+/// A time in `known` or `gone` is never removed, and only ever moves earlier. The inference
+/// therefore reaches a fixed point.
 pub struct Knowledge<'t> {
     pub entry: &'t EntryHistory<'t>,
     timeline: &'t Timeline<'t>,
     observations: &'t Observations<'t>,
     propagation: &'t Propagation<'t>,
-    /// Indexed by grant, and then by viewpoint.
+    /// For each grant and viewpoint, the time from which the viewpoint knows the grant.
     known: Vec<BTreeMap<ViewpointIndex, KnownSince>>,
+    /// For each grant and viewpoint, the time from which the grant is gone.
     gone: Vec<BTreeMap<ViewpointIndex, KnownSince>>,
     /// For each grant and node, the time from which the grant may be hidden without being deleted.
     hidden: Vec<BTreeMap<NodeId, u64>>,
@@ -56,7 +77,8 @@ pub struct Knowledge<'t> {
     candidates: Vec<Vec<usize>>,
     /// The observations of each viewpoint.
     seen_by: Vec<Vec<ObservationIndex>>,
-    /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
+    /// The beginning of the core nodes' last views, if they agree on the entry after the last heal.
+    /// The core nodes are those that no permanent fault has stopped or cut off.
     final_from: Option<u64>,
 }
 
@@ -67,23 +89,8 @@ impl<'t> Knowledge<'t> {
         propagation: &'t Propagation<'t>,
         entry: &'t EntryHistory<'t>,
     ) -> Self {
-        let mut seen_by = vec![Vec::new(); observations.viewpoints.len()];
-        for (at, seen) in entry.indexed_observations() {
-            if let Some(viewpoint) = seen.viewpoint {
-                seen_by[viewpoint.0].push(at);
-            }
-        }
-        let hidden = entry.grants.iter().map(|grant| {
-            timeline
-                .run
-                .header
-                .nodes
-                .iter()
-                .map(|node| (*node, hidden_from(timeline, propagation, grant, *node)))
-                .collect()
-        });
-        let last = last_views(timeline, observations, entry)
-            .filter(|last| last.iter().all(|seen| seen.shown == last[0].shown));
+        let hidden = entry.grants.iter().map(|grant| hidden_by_node(timeline, propagation, grant));
+        let candidates = entry.observations.iter().map(|seen| entry.candidates(seen.shown));
         let mut knowledge = Self {
             entry,
             timeline,
@@ -92,26 +99,23 @@ impl<'t> Knowledge<'t> {
             known: vec![BTreeMap::new(); entry.grants.len()],
             gone: vec![BTreeMap::new(); entry.grants.len()],
             hidden: hidden.collect(),
-            candidates: entry
-                .observations
-                .iter()
-                .map(|seen| entry.candidates(seen.shown))
-                .collect(),
-            seen_by,
-            final_from: last.and_then(|last| last.iter().map(|seen| seen.last().from).min()),
+            candidates: candidates.collect(),
+            seen_by: observations_by_viewpoint(observations, entry),
+            final_from: final_agreement_from(timeline, observations, entry),
         };
-        for (at, grant) in entry.grants.iter().enumerate().filter(|(_, grant)| grant.is_acked) {
-            for (viewpoint, since) in knowledge.spread(grant.home, grant.span.to, grant.call) {
-                note(&mut knowledge.known[at], viewpoint, since);
-            }
-        }
+
+        knowledge.learn_from_acknowledgements();
+
         // Iterate to a fixed point: knowing that one grant is gone can reveal which other grant a
         // list shows or an operation deleted.
-        while knowledge.learn_from_holders()
-            | knowledge.learn_from_absences()
-            | knowledge.learn_from_ends()
-        {}
-        knowledge
+        loop {
+            let mut has_changed = knowledge.learn_from_holders();
+            has_changed |= knowledge.learn_from_absences();
+            has_changed |= knowledge.learn_from_ends();
+            if !has_changed {
+                return knowledge;
+            }
+        }
     }
 
     /// Returns the viewpoints that know the grant.
@@ -124,19 +128,20 @@ impl<'t> Knowledge<'t> {
         &self.gone[grant]
     }
 
+    /// Returns whether the grant was gone at the viewpoint before that time.
     pub fn is_gone(&self, grant: usize, viewpoint: ViewpointIndex, before: u64) -> bool {
         self.gone[grant].get(&viewpoint).is_some_and(|gone| gone.at < before)
     }
 
     /// Returns whether the grant had ended at every node before that time.
     pub fn is_gone_everywhere(&self, grant: usize, before: u64) -> bool {
-        let viewpoint = |node: &NodeId| self.observations.viewpoint(*node, Span::at(before));
-        let mut nodes = self.timeline.run.header.nodes.iter();
-        nodes.all(|node| {
-            viewpoint(node).is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before))
+        self.timeline.run.header.nodes.iter().all(|node| {
+            let viewpoint = self.observations.viewpoint(*node, Span::at(before));
+            viewpoint.is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before))
         })
     }
 
+    /// Returns the grants that the observation may refer to.
     pub fn candidates(&self, observation: ObservationIndex) -> &[usize] {
         &self.candidates[observation.0]
     }
@@ -157,8 +162,9 @@ impl<'t> Knowledge<'t> {
             Shown::Nobody => true,
             // Without consensus, grants of one owner coexist and are listed once (protocol A7).
             Shown::Holder(owner, token) => {
-                let is_other = token.zip(grant.token).is_some_and(|(shown, own)| shown != own);
-                owner != grant.owner || (is_other && self.timeline.one_order())
+                let is_other_token =
+                    token.is_some() && grant.token.is_some() && token != grant.token;
+                owner != grant.owner || (is_other_token && self.timeline.one_order())
             }
             Shown::Somebody => false,
             Shown::Not(token) | Shown::Ended(token) => grant.token == Some(token),
@@ -170,14 +176,22 @@ impl<'t> Knowledge<'t> {
     pub fn may_be_shadowed(&self, grant: usize, observation: ObservationIndex, look: Span) -> bool {
         let seen = &self.entry.observations[observation];
         match seen.shown {
-            Shown::Holder(..) => self
-                .candidates(observation)
-                .iter()
-                .any(|competitor| self.may_outrank(*competitor, grant)),
-            Shown::Not(_) => self.competitors(grant, seen.node, look.to).any(|competitor| {
-                seen.viewpoint
-                    .is_none_or(|viewpoint| !self.is_gone(competitor, viewpoint, look.from))
-            }),
+            Shown::Holder(..) => {
+                let shown = self.candidates(observation);
+                shown.iter().any(|competitor| self.may_outrank(*competitor, grant))
+            }
+
+            // The response does not name the holder, so any competitor that is not gone may be it.
+            Shown::Not(_) => {
+                let mut competitors = self.competitors(grant, seen.node, look.to);
+                match seen.viewpoint {
+                    Some(viewpoint) => {
+                        competitors.any(|other| !self.is_gone(other, viewpoint, look.from))
+                    }
+                    None => competitors.next().is_some(),
+                }
+            }
+
             Shown::Nobody | Shown::Somebody | Shown::Ended(_) => false,
         }
     }
@@ -191,35 +205,45 @@ impl<'t> Knowledge<'t> {
         })
     }
 
-    /// Returns whether `competitor` may win a conflict with `grant`. In a system with conflict
-    /// records, the older grant wins (protocol A4), according to the clocks of the granting nodes.
+    /// Returns whether `competitor` may win a conflict with `grant`.
     pub fn may_outrank(&self, competitor: usize, grant: usize) -> bool {
         let competitor = &self.entry.grants[competitor];
         let grant = &self.entry.grants[grant];
-        let is_skewed = || {
-            let mut faults = self.timeline.faults.felt();
-            faults.any(|fault| {
-                fault.action == ActionName::Skew && fault.begin.from <= competitor.span.to
-            })
-        };
-        let may_be_older = competitor.span.from <= grant.span.to.saturating_add(CLOCKS_NS);
-        !self.timeline.one_order()
-            && competitor.owner != grant.owner
-            && (may_be_older || !self.timeline.run.guarantees.records || is_skewed())
+        if self.timeline.one_order() || competitor.owner == grant.owner {
+            return false;
+        }
+
+        // A system without conflict records may pick any winner.
+        if !self.timeline.run.guarantees.records {
+            return true;
+        }
+
+        // Otherwise the older grant wins (protocol A4), according to the clocks of the granting
+        // nodes. After a clock fault, either grant may seem older.
+        if competitor.span.from <= grant.span.to.saturating_add(CLOCKS_NS) {
+            return true;
+        }
+        let mut skews =
+            self.timeline.faults.felt().filter(|fault| fault.action == ActionName::Skew);
+        skews.any(|skew| skew.begin.from <= competitor.span.to)
     }
 
     /// Returns the time from which the node may omit the grant for a reason other than a conflict:
     /// a deletion, its lease, or a lost connection in Erlang. An operation cannot justify its own
     /// response.
     pub fn excused_from(&self, grant: usize, node: NodeId, responding: Option<OpIndex>) -> u64 {
-        let made = &self.entry.grants[grant];
-        let ends = self.entry.ends.iter().filter(|end| {
-            let known = self.propagation.earliest(made.home, end.node, made.span.from);
-            Some(end.call) != responding
-                && end.may_end(made.owner, made.token, made.span.from, known)
-        });
-        let arrivals = ends.map(|end| self.propagation.earliest(end.node, node, end.span.from));
-        arrivals.fold(self.hidden_from(grant, node), u64::min)
+        let request = &self.entry.grants[grant];
+        let mut excused_from = self.hidden_from(grant, node);
+        for end in self.entry.ends.iter().filter(|end| Some(end.call) != responding) {
+            // The grant travels to the deleting node, and the deletion travels from there to
+            // `node`.
+            let known = self.propagation.earliest(request.home, end.node, request.span.from);
+            if end.may_end(request.owner, request.token, request.span.from, known) {
+                let arrival = self.propagation.earliest(end.node, node, end.span.from);
+                excused_from = excused_from.min(arrival);
+            }
+        }
+        excused_from
     }
 
     fn hidden_from(&self, grant: usize, node: NodeId) -> u64 {
@@ -231,34 +255,56 @@ impl<'t> Knowledge<'t> {
         self.observations.viewpoint_of(&self.timeline.ops[end.call])
     }
 
-    /// Returns when each viewpoint must know of an operation that `node` acknowledged at `at`.
-    fn spread(&self, node: NodeId, at: u64, call: OpIndex) -> Vec<(ViewpointIndex, KnownSince)> {
+    /// Records that every acknowledged grant must replicate to the running nodes.
+    fn learn_from_acknowledgements(&mut self) {
+        for (grant, request) in self.entry.grants.iter().enumerate() {
+            if request.is_acked {
+                for (viewpoint, since) in self.spread(request.home, request.span.to, request.call) {
+                    keep_earliest(&mut self.known[grant], viewpoint, since);
+                }
+            }
+        }
+    }
+
+    /// Returns when each viewpoint must know of an operation that `source` acknowledged at `acked`.
+    fn spread(
+        &self,
+        source: NodeId,
+        acked: u64,
+        call: OpIndex,
+    ) -> Vec<(ViewpointIndex, KnownSince)> {
         let propagation = self.propagation;
-        let kept_until = self.propagation.kept_until(node, at);
+        let kept_until = propagation.kept_until(source, acked);
+
         // If all nodes agree at the end, each node's state reflects everything that any of them
-        // knows.
-        let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
-        let at_end = if kept_until == u64::MAX { at_end.map(|from| from - 1) } else { None };
-        let running = self
-            .observations
-            .viewpoints
-            .iter()
-            .enumerate()
-            .filter(|(_, viewpoint)| viewpoint.span.to > at);
-        let due = running.filter_map(|(place, viewpoint)| {
-            let to = viewpoint.node?;
-            let caught_up = propagation.caught_up(node, at, to, viewpoint.span);
-            let lasts = viewpoint.span.to == u64::MAX && self.timeline.in_core(to);
-            let at_end = if lasts { at_end } else { None };
-            let at = propagation
-                .due(at, kept_until, to, viewpoint.span.from)
-                .into_iter()
-                .chain(caught_up)
-                .chain(at_end)
-                .min()?;
-            Some((ViewpointIndex(place), KnownSince { at, basis: Basis::Due(call) }))
-        });
-        due.collect()
+        // knows. That includes this operation, unless the system was allowed to forget it.
+        let is_kept = kept_until == u64::MAX && !propagation.drops_with_contact();
+        let before_last_views = match self.final_from {
+            Some(final_from) if is_kept && acked < final_from => Some(final_from - 1),
+            _ => None,
+        };
+
+        let mut deadlines = Vec::new();
+        for (position, viewpoint) in self.observations.viewpoints.iter().enumerate() {
+            let Some(node) = viewpoint.node else { continue };
+            if viewpoint.span.to <= acked {
+                continue;
+            }
+
+            // Each of three arguments can give a deadline, and the earliest one counts.
+            let by_time_limit = propagation.due(acked, kept_until, node, viewpoint.span.from);
+            let by_later_write = propagation.caught_up(source, acked, node, viewpoint.span);
+            let is_final = viewpoint.span.to == u64::MAX && self.timeline.in_core(node);
+            let by_agreement = if is_final { before_last_views } else { None };
+
+            if let Some(at) =
+                [by_time_limit, by_later_write, by_agreement].into_iter().flatten().min()
+            {
+                deadlines
+                    .push((ViewpointIndex(position), KnownSince { at, basis: Basis::Due(call) }));
+            }
+        }
+        deadlines
     }
 
     /// Returns the time from which a node's state must reflect its own response. In a system that
@@ -278,21 +324,23 @@ impl<'t> Knowledge<'t> {
     fn learn_from_holders(&mut self) -> bool {
         let entry = self.entry;
         let mut has_changed = false;
-        for (at, seen) in entry.indexed_observations().filter(|(_, seen)| seen.is_own) {
-            let (Some(viewpoint), Shown::Holder(..), look) =
-                (seen.viewpoint, seen.shown, seen.first())
-            else {
+        for (observation, seen) in entry.indexed_observations() {
+            let Some(viewpoint) = seen.viewpoint else { continue };
+            if !seen.is_own || !matches!(seen.shown, Shown::Holder(..)) {
                 continue;
-            };
-            let may_stand = |grant: &usize| {
-                entry.grants[*grant].span.from <= look.to
-                    && !self.is_gone(*grant, viewpoint, look.from)
-            };
-            let standing: Vec<usize> =
-                self.candidates(at).iter().copied().filter(may_stand).collect();
-            if let [grant] = standing[..] {
-                let since = self.binding_from(look.to, Basis::Observation(at, look));
-                has_changed |= note(&mut self.known[grant], viewpoint, since);
+            }
+
+            // The observation identifies a grant only if all other candidates are ruled out,
+            // because they were not requested yet or are already gone.
+            let look = seen.first();
+            let mut possible = self.candidates(observation).to_vec();
+            possible.retain(|&grant| {
+                entry.grants[grant].span.from <= look.to
+                    && !self.is_gone(grant, viewpoint, look.from)
+            });
+            if let [grant] = possible[..] {
+                let since = self.binding_from(look.to, Basis::Observation(observation, look));
+                has_changed |= keep_earliest(&mut self.known[grant], viewpoint, since);
             }
         }
         has_changed
@@ -304,51 +352,59 @@ impl<'t> Knowledge<'t> {
         let entry = self.entry;
         let mut has_changed = false;
         for grant in 0..entry.grants.len() {
-            for (at, seen) in entry.indexed_observations().filter(|(_, seen)| seen.is_own) {
-                let viewpoint = match seen.viewpoint {
-                    Some(viewpoint) if self.lacks(grant, seen) => viewpoint,
-                    _ => continue,
-                };
+            for (observation, seen) in entry.indexed_observations() {
+                let Some(viewpoint) = seen.viewpoint else { continue };
+                if !seen.is_own || !self.lacks(grant, seen) {
+                    continue;
+                }
                 if self.is_gone(grant, viewpoint, seen.first().to) {
                     continue;
                 }
-                let look = match seen.shown {
-                    Shown::Ended(_) => Some(seen.first()),
-                    _ => self.known[grant]
-                        .get(&viewpoint)
-                        .and_then(|known| self.proof_of_end(grant, at, known.at)),
-                };
-                if let Some(look) = look {
-                    let since = self.binding_from(look.to, Basis::Observation(at, look));
-                    has_changed |= note(&mut self.gone[grant], viewpoint, since);
+
+                if let Some(look) = self.proof_of_end(grant, viewpoint, observation) {
+                    let since = self.binding_from(look.to, Basis::Observation(observation, look));
+                    has_changed |= keep_earliest(&mut self.gone[grant], viewpoint, since);
                 }
             }
         }
         has_changed
     }
 
-    /// Returns an observation after `known` in which the grant was neither hidden nor shadowed by a
-    /// competing grant.
+    /// Returns a look that proves that the grant is gone, given an observation that lacks the
+    /// grant.
     fn proof_of_end(
         &self,
         grant: usize,
+        viewpoint: ViewpointIndex,
         observation: ObservationIndex,
-        known: u64,
     ) -> Option<Span> {
+        // The node itself says that the grant has ended.
         let seen = &self.entry.observations[observation];
-        let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
-        let expired = || {
-            // Once a lease has expired at a node, only a timer that was still being replicated can
-            // revive it.
-            let made = &self.entry.grants[grant];
-            let lease = self.timeline.leases.get(made.lease?)?;
-            let touched = lease.last_touched();
-            let look = seen.after(known.max(self.propagation.settled(touched)))?;
-            self.propagation
-                .is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node])
-                .then_some(look)
+        if let Shown::Ended(_) = seen.shown {
+            return Some(seen.first());
+        }
+
+        // A mere absence counts only once the viewpoint knows the grant, and only if the grant
+        // cannot be hidden or shadowed.
+        let known = self.known[grant].get(&viewpoint)?.at;
+        let look = match seen.after(known) {
+            Some(look) if !self.may_be_hidden(grant, seen.node, look) => look,
+            _ => self.look_after_expiry(grant, seen, known)?,
         };
-        plain.or_else(expired).filter(|look| !self.may_be_shadowed(grant, observation, *look))
+        if self.may_be_shadowed(grant, observation, look) { None } else { Some(look) }
+    }
+
+    /// Returns a look after `known` by which the lease's last keep-alive must have reached the
+    /// node. Once a lease has expired at a node, only a timer that was still being replicated can
+    /// revive it, so an absence in this look is permanent.
+    fn look_after_expiry(&self, grant: usize, seen: &Observation, known: u64) -> Option<Span> {
+        let request = &self.entry.grants[grant];
+        let last_keep_alive = self.timeline.leases.get(request.lease?)?.last_touched();
+        let look = seen.after(known.max(self.propagation.settled(last_keep_alive)))?;
+
+        let replication = Span { from: last_keep_alive, to: look.to };
+        let is_calm = self.propagation.is_calm(replication, &[request.home, seen.node]);
+        if is_calm { Some(look) } else { None }
     }
 
     fn may_be_hidden(&self, grant: usize, node: NodeId, look: Span) -> bool {
@@ -368,14 +424,13 @@ impl<'t> Knowledge<'t> {
                 {
                     continue;
                 }
-                let own = self.binding_from(end.span.to, Basis::Acknowledged(end.call));
-                for (viewpoint, since) in self
-                    .spread(end.node, end.span.to, end.call)
-                    .into_iter()
-                    .chain([(viewpoint, own)])
-                {
-                    has_changed |= note(&mut self.gone[grant], viewpoint, since);
+
+                // The deletion must replicate like any write, and binds its own viewpoint too.
+                for (recipient, since) in self.spread(end.node, end.span.to, end.call) {
+                    has_changed |= keep_earliest(&mut self.gone[grant], recipient, since);
                 }
+                let since = self.binding_from(end.span.to, Basis::Acknowledged(end.call));
+                has_changed |= keep_earliest(&mut self.gone[grant], viewpoint, since);
             }
         }
         has_changed
@@ -384,30 +439,39 @@ impl<'t> Knowledge<'t> {
     /// Returns whether the grant must be gone at the viewpoint once it has acknowledged the
     /// deletion.
     fn certainly_ends(&self, end: &GrantEnd, viewpoint: ViewpointIndex, grant: usize) -> bool {
-        let grants = &self.entry.grants;
-        let made = &self.entry.grants[grant];
+        let request = &self.entry.grants[grant];
         let knows = |grant: usize| {
             self.known[grant].get(&viewpoint).is_some_and(|known| known.at < end.span.from)
         };
+
         match end.target {
-            EndTarget::Token(token) if made.token == Some(token) => made.span.from <= end.span.to,
-            EndTarget::Token(token) => {
-                let is_sibling = |at: usize| {
-                    grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at)
-                };
-                self.timeline.run.capabilities.tokens
-                    && knows(grant)
-                    && (0..grants.len()).any(is_sibling)
+            EndTarget::Token(token) if request.token == Some(token) => {
+                request.span.from <= end.span.to
             }
-            EndTarget::Lease(lease) => made.lease == Some(lease) && knows(grant),
+
+            // Deleting one grant of an owner also deletes the owner's other grants that the node
+            // knows (protocol A7).
+            EndTarget::Token(token) => {
+                if !self.timeline.run.capabilities.tokens || !knows(grant) {
+                    return false;
+                }
+                self.entry.grants.iter().enumerate().any(|(position, sibling)| {
+                    sibling.token == Some(token)
+                        && sibling.owner == request.owner
+                        && knows(position)
+                })
+            }
+
+            EndTarget::Lease(lease) => request.lease == Some(lease) && knows(grant),
+
             // The operation deletes whichever owner its node shows, which may be a surviving
             // competitor.
             EndTarget::Holder => {
-                knows(grant)
-                    && !self.may_be_hidden(grant, end.node, end.span)
-                    && self
-                        .competitors(grant, end.node, end.span.to)
-                        .all(|competitor| self.is_gone(competitor, viewpoint, end.span.from))
+                if !knows(grant) || self.may_be_hidden(grant, end.node, end.span) {
+                    return false;
+                }
+                let mut competitors = self.competitors(grant, end.node, end.span.to);
+                competitors.all(|competitor| self.is_gone(competitor, viewpoint, end.span.from))
             }
         }
     }
@@ -423,20 +487,20 @@ impl<'t> Knowledge<'t> {
     /// Returns a clause that explains an inference, and the start time of its evidence.
     pub fn reason(&self, viewpoint: ViewpointIndex, since: KnownSince) -> (String, u64) {
         match since.basis {
-            Basis::Observation(at, look) => {
-                (self.entry.report(self.timeline, &self.entry.observations[at], look), look.from)
+            Basis::Observation(observation, look) => {
+                let seen = &self.entry.observations[observation];
+                (self.entry.report(self.timeline, seen, look), look.from)
             }
             Basis::Acknowledged(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} responded “{}” at {at}", op.server(), op.describe());
-                if let (Basis::Due(_), Some(node)) =
-                    (since.basis, self.observations.viewpoints[viewpoint].node)
+
+                if let Basis::Due(_) = since.basis
+                    && let Some(node) = self.observations.viewpoints[viewpoint].node
                 {
-                    text += &format!(
-                        ", and {} should have learnt of that",
-                        self.timeline.run.server_name(node)
-                    );
+                    let server = self.timeline.run.server_name(node);
+                    text += &format!(", and {server} should have learnt of that");
                 }
                 (text, op.invoked)
             }
@@ -452,20 +516,49 @@ pub fn last_views<'t>(
     entry: &'t EntryHistory<'t>,
 ) -> Option<Vec<&'t Observation<'t>>> {
     let healed = timeline.faults.last_heal()?;
-    let is_last_process = |viewpoint: ViewpointIndex| {
-        viewpoint != CLUSTER && observations.viewpoints[viewpoint].span.to == u64::MAX
-    };
-    let last = entry
-        .observations
-        .iter()
-        .filter(|seen| seen.is_last_view() && seen.viewpoint.is_some_and(is_last_process));
-    let last: Vec<_> =
-        last.filter(|seen| timeline.in_core(seen.node) && seen.last().from >= healed).collect();
-    (!last.is_empty() && last.len() == timeline.core().len()).then_some(last)
+
+    let mut last = Vec::new();
+    for seen in entry.observations.iter().filter(|seen| seen.is_last_view()) {
+        let Some(viewpoint) = seen.viewpoint else { continue };
+        let is_last_incarnation =
+            viewpoint != CLUSTER && observations.viewpoints[viewpoint].span.to == u64::MAX;
+        if is_last_incarnation && timeline.in_core(seen.node) && seen.last().from >= healed {
+            last.push(seen);
+        }
+    }
+
+    let is_complete = !last.is_empty() && last.len() == timeline.core().len();
+    if is_complete { Some(last) } else { None }
+}
+
+/// Returns when the earliest of the [`last_views`] began, if they all agree on the entry.
+fn final_agreement_from(
+    timeline: &Timeline,
+    observations: &Observations,
+    entry: &EntryHistory,
+) -> Option<u64> {
+    let last = last_views(timeline, observations, entry)?;
+    if last.iter().any(|seen| seen.shown != last[0].shown) {
+        return None;
+    }
+    last.iter().map(|seen| seen.last().from).min()
+}
+
+fn observations_by_viewpoint(
+    observations: &Observations,
+    entry: &EntryHistory,
+) -> Vec<Vec<ObservationIndex>> {
+    let mut by_viewpoint = vec![Vec::new(); observations.viewpoints.len()];
+    for (observation, seen) in entry.indexed_observations() {
+        if let Some(ViewpointIndex(position)) = seen.viewpoint {
+            by_viewpoint[position].push(observation);
+        }
+    }
+    by_viewpoint
 }
 
 /// Keeps the earlier of two times for the viewpoint. Returns whether `since` was stored.
-fn note(
+fn keep_earliest(
     times: &mut BTreeMap<ViewpointIndex, KnownSince>,
     viewpoint: ViewpointIndex,
     since: KnownSince,
@@ -477,28 +570,40 @@ fn note(
     is_earlier
 }
 
-/// Returns the time from which the node may hide the grant because of its lease or, in Erlang,
-/// because its home node is unreachable.
+/// Returns for each node the time from which it may hide the grant.
+fn hidden_by_node(
+    timeline: &Timeline,
+    propagation: &Propagation,
+    grant: &GrantRequest,
+) -> BTreeMap<NodeId, u64> {
+    let nodes = timeline.run.header.nodes.iter();
+    nodes.map(|&node| (node, hidden_from(timeline, propagation, grant, node))).collect()
+}
+
+/// Returns the time from which the node may hide the grant, or `u64::MAX` if it never may.
 fn hidden_from(
     timeline: &Timeline,
     propagation: &Propagation,
     grant: &GrantRequest,
     node: NodeId,
 ) -> u64 {
+    // A grant without a lease can disappear only in Erlang, when its home node is unreachable.
     let Some(id) = grant.lease else {
         return propagation.dropped_from(grant.home, grant.span.from, node);
     };
-    match timeline.leases.get(id) {
-        Some(lease) if timeline.one_order() => lease.may_end(),
-        Some(lease) => {
-            lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node))
-        }
-        None => 0,
+
+    // Nothing is known about this lease, so it may have ended at any time.
+    let Some(lease) = timeline.leases.get(id) else { return 0 };
+
+    // With consensus, all nodes agree on whether a lease is alive.
+    if timeline.one_order() {
+        return lease.may_end();
     }
+    lease.may_end().min(known_alive_until(timeline, propagation, lease, grant.home, node))
 }
 
-/// Returns the time until which the node must continuously consider the lease alive. Keep-alives at
-/// other nodes count only if no fault or stall could have delayed them (protocol A2).
+/// Returns the time until which the node must continuously consider the lease alive. `home` is the
+/// node that created the grant.
 fn known_alive_until(
     timeline: &Timeline,
     propagation: &Propagation,
@@ -512,20 +617,22 @@ fn known_alive_until(
         if proof.acked > until.unwrap_or(lease.proofs[0].sent + lease.ttl_ns) {
             break;
         }
-        let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
-        let in_flight = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
-        let counts = match proof.node {
-            Some(at) if at == node && (at == home || until.is_some()) => {
-                !was_killed(timeline, node, lasts)
-            }
-            Some(at) => {
-                propagation.is_calm(in_flight, &[at, home, node])
-                    && !timeline.stalls.touch(in_flight)
-            }
-            None => false,
+        let Some(receiver) = proof.node else { continue };
+
+        // A node remembers its own timer unless it is killed. Any other keep-alive counts only if
+        // no fault or stall could have delayed its replication (protocol A2).
+        let timer = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
+        let knows_lease = node == home || until.is_some();
+        let counts = if receiver == node && knows_lease {
+            !was_killed(timeline, node, timer)
+        } else {
+            let in_flight = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
+            propagation.is_calm(in_flight, &[receiver, home, node])
+                && !timeline.stalls.touch(in_flight)
         };
+
         if counts {
-            until = until.max(Some(lasts.to.saturating_sub(CLOCKS_NS)));
+            until = until.max(Some(timer.to.saturating_sub(CLOCKS_NS)));
         }
     }
     until.unwrap_or(0)

@@ -1,4 +1,16 @@
-//! Each lease with its operations and grants, for the guarantees about leases and their holders.
+//! Gathers each lease with its operations and grants, for the guarantees about leases and their
+//! holders.
+//!
+//! A lease keeps its *grants* (registrations and memberships) alive for one TTL after each
+//! keep-alive. The referee does not see when a keep-alive arrives, so it uses two bounds:
+//!
+//! - A *proof* is an acknowledged creation or keep-alive. The lease must live for one TTL from when
+//!   the proof was sent.
+//! - A *restart* is a creation or keep-alive that may have arrived, even without a response. The
+//!   lease may live for one TTL from the latest time at which the restart may have arrived.
+//!
+//! For example, with a TTL of 5 s, a keep-alive that is sent at 10 s and acknowledged at 11 s is
+//! both. The lease must live until 15 s, and its TTL runs out by 16 s.
 
 use std::collections::BTreeMap;
 
@@ -6,21 +18,23 @@ use quorate_api::NodeId;
 
 use super::faults::{Span, ns};
 use super::grants::AckedGrant;
-use super::horizons::{Horizons, is_calm, was_killed};
+use super::horizons::{DatedView, Horizons, is_calm, was_killed};
 use super::ops::{ClientOp, OpIndex};
 use super::timeline::{ObservedView, Timeline};
+use super::watches::changes_in;
 use crate::shared::history::{
-    CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
+    Conflict, CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
     RegisterResult, View,
 };
 use crate::shared::leases::{LeaseHistory, ROUNDING_NS};
-use crate::shared::watched::{WatchedChange, WatcherEvent};
+use crate::shared::watched::WatchedChange;
 
 /// Allowed delay beyond the TTL: the guaranteed second, plus a margin for a busy machine.
 pub const EXPIRY_DELAY_NS: u64 = 1_300_000_000;
 /// Time after a fault in which a node may still process requests that were queued in its sockets.
 const BACKLOG_NS: u64 = 500_000_000;
 
+/// A lease with everything in the history that refers to it.
 pub struct UsedLease<'t> {
     timeline: &'t Timeline<'t>,
     pub id: &'t str,
@@ -33,11 +47,14 @@ pub struct UsedLease<'t> {
     pub expiries: Vec<(&'t HistoryEvent, &'t WatchedChange)>,
 }
 
+/// A grant that is attached to a lease.
 #[derive(Clone, Copy)]
 pub struct LeasedGrant<'t> {
     pub grant: &'t AckedGrant<'t>,
+    /// True for a membership, and false for a name.
     pub of_group: bool,
     /// Earliest time at which an operation other than a revocation may have deleted the grant.
+    /// `u64::MAX` if there is no such operation.
     pub given_up: u64,
     /// True if a view can tell this grant from all others. Views have no fencing tokens of members.
     pub is_distinct: bool,
@@ -51,41 +68,30 @@ pub struct Restart {
     pub span: Span,
 }
 
-/// Returns the leases whose creation is in the history.
+/// Returns the leases whose creation is in the history, by id.
 pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
-    let created = timeline.leases.iter().filter(|(_, history)| history.ttl_ns > 0);
-    let new = |id, history| UsedLease {
-        timeline,
-        id,
-        history,
-        calls: vec![],
-        grants: vec![],
-        expiries: vec![],
-    };
-    let mut leases: BTreeMap<_, _> =
-        created.map(|(id, history)| (*id, new(*id, history))).collect();
+    // Only a creation gives a lease's history its TTL.
+    let mut leases = BTreeMap::new();
+    for (&id, history) in timeline.leases.iter().filter(|(_, history)| history.ttl_ns > 0) {
+        let lease =
+            UsedLease { timeline, id, history, calls: vec![], grants: vec![], expiries: vec![] };
+        leases.insert(id, lease);
+    }
+
     for (call, op) in timeline.indexed_ops() {
         if let Some(lease) = op.operation.lease().and_then(|id| leases.get_mut(id)) {
             lease.calls.push((call, op));
         }
     }
-    for (index, of_group) in [(&timeline.names, false), (&timeline.groups, true)] {
-        for grant in index.all() {
-            let Some(lease) = grant.lease.and_then(|id| leases.get_mut(id)) else { continue };
-            let ends = index
-                .endings_of(grant)
-                .filter(|end| timeline.ops[end.call].operation.lease().is_none());
-            let given_up = ends.map(|end| end.span.from).min().unwrap_or(u64::MAX);
-            let is_distinct = !of_group
-                || index.of(grant.key).iter().filter(|g| g.owner == grant.owner).count() == 1;
-            lease.grants.push(LeasedGrant { grant, of_group, given_up, is_distinct });
+
+    for grant in timeline.names.all().chain(timeline.groups.all()) {
+        if let Some(lease) = grant.lease.and_then(|id| leases.get_mut(id)) {
+            lease.grants.push(LeasedGrant::of(timeline, grant));
         }
     }
+
     for event in &timeline.run.events {
-        let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
-            continue;
-        };
-        for change in changes.iter().filter(|change| change.kind.is_expiry()) {
+        for change in changes_in(event).iter().filter(|change| change.kind.is_expiry()) {
             if let Some(lease) = change.lease.as_deref().and_then(|id| leases.get_mut(id)) {
                 lease.expiries.push((event, change));
             }
@@ -118,6 +124,7 @@ fn prolongs(op: &ClientOp) -> bool {
     matches!(op.operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. })
 }
 
+/// Returns whether the operation is a proof: it has certainly restarted the lease's TTL.
 fn proves(op: &ClientOp) -> bool {
     matches!(
         op.operation,
@@ -126,11 +133,27 @@ fn proves(op: &ClientOp) -> bool {
     )
 }
 
+/// Returns whether the response notifies the owner that the grant no longer exists.
+fn reports_loss(op: &ClientOp, grant: &AckedGrant) -> bool {
+    match op.operation {
+        Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
+            lost.iter().any(|Conflict { loser: (_, token), .. }| token == grant.token)
+        }
+        Operation::KeepAlive { result, .. } => *result == Some(KeepAliveResult::Ended),
+        Operation::Renew { name, token, result: Some(result), .. } => {
+            let is_held = matches!(result, RegisterResult::Held { .. });
+            name == grant.key && token == grant.token && !is_held
+        }
+        _ => false,
+    }
+}
+
 impl<'t> UsedLease<'t> {
     /// Returns the key under which to report a violation: the operation's key, or else the lease
     /// id.
     pub fn key_of(&self, op: &ClientOp<'t>) -> &'t str {
-        Some(op.key().as_str()).filter(|key| !key.is_empty()).unwrap_or(self.id)
+        let key = op.key().as_str();
+        if key.is_empty() { self.id } else { key }
     }
 
     /// Returns the last operation completed by `until` that proves that the lease was alive.
@@ -141,26 +164,36 @@ impl<'t> UsedLease<'t> {
 
     /// Returns the creation and the keep-alives, unless they were rejected.
     pub fn restarts(&self) -> Vec<Restart> {
-        let faults =
-            || self.timeline.faults.felt().map(|fault| fault.felt(self.timeline.run_end()));
-        let calls =
-            self.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false));
-        let restarts = calls.map(|(call, op)| {
-            // An operation without a response can wait in a socket until the fault is over.
-            let held = faults().filter(|felt| op.acked().is_none() && felt.touches(op.span()));
-            let to = held.map(|felt| felt.to + BACKLOG_NS).fold(op.span().to, u64::max);
-            Restart {
-                call: *call,
-                node: op.node.unwrap_or_default(),
-                span: Span { from: op.invoked, to },
+        let mut restarts = Vec::new();
+        for &(call, op) in &self.calls {
+            if !prolongs(op) || says_alive(op) == Some(false) {
+                continue;
             }
-        });
-        // With consensus, a leader may have applied a keep-alive that it could not confirm.
+
+            // With consensus, a leader may have applied a keep-alive that it could not confirm.
+            if op.possible() || self.timeline.one_order() {
+                let node = op.node.unwrap_or_default();
+                let span = Span { from: op.invoked, to: self.latest_arrival(op) };
+                restarts.push(Restart { call, node, span });
+            }
+        }
         restarts
-            .filter(|restart| {
-                self.timeline.one_order() || self.timeline.ops[restart.call].possible()
-            })
-            .collect()
+    }
+
+    fn latest_arrival(&self, op: &ClientOp) -> u64 {
+        if let Some(acked) = op.acked() {
+            return acked;
+        }
+
+        // An operation without a response can wait in a socket until the fault is over.
+        let mut latest = op.span().to;
+        for fault in self.timeline.faults.felt() {
+            let felt = fault.felt(self.timeline.run_end());
+            if felt.touches(op.span()) {
+                latest = latest.max(felt.to + BACKLOG_NS);
+            }
+        }
+        latest
     }
 
     /// Returns whether a revocation may have arrived by that time. `except` is an operation to
@@ -171,66 +204,89 @@ impl<'t> UsedLease<'t> {
         self.calls.iter().any(|(call, op)| Some(*call) != except && revokes(op) && op.invoked <= by)
     }
 
-    /// Returns the operation that obliges the node to keep the lease alive during the span, unless
-    /// it is revoked. If `node` is `None`, the lease must be alive on at least one node.
-    ///
-    /// Without consensus, a node relies on its own timer (protocol A2). It only has to know other
-    /// nodes' timers if no fault interferes, and not at all once it has seen the lease expire.
+    /// Returns the proof that obliges the node to keep the lease alive during the span, unless
+    /// the lease is revoked. If `node` is `None`, the lease must be alive on at least one node.
     pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<OpIndex> {
-        let timeline = self.timeline;
-        let until = |op: &ClientOp| (op.invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS);
-        let node = if timeline.one_order() { None } else { node };
-        let Some(node) = node else {
-            return self.last_proof(span.from).filter(|call| span.to < until(&timeline.ops[*call]));
+        let proof = match node {
+            Some(node) if !self.timeline.one_order() => self.last_proof_known_at(node, span)?,
+            _ => self.last_proof(span.from)?,
         };
-        let (first, created) =
-            *self.calls.first().filter(|(_, op)| proves(op) && op.span().to <= span.from)?;
+        if span.to < self.alive_until(proof) { Some(proof) } else { None }
+    }
+
+    /// Returns the last proof before the span that the node must know, in a system without
+    /// consensus.
+    ///
+    /// A node relies on its own timer (protocol A2). It only has to know other
+    /// nodes' timers if no fault interferes, and not at all once it has seen the lease expire.
+    fn last_proof_known_at(&self, node: NodeId, span: Span) -> Option<OpIndex> {
+        let timeline = self.timeline;
+        let is_earlier_proof = |op: &ClientOp| proves(op) && op.span().to <= span.from;
+        let &(creation, created) = self.calls.first()?;
+        if !is_earlier_proof(created) {
+            return None;
+        }
+
+        // The node must know the lease if it created the lease, or if replication was undisturbed.
         let life = Span { from: created.invoked, to: span.to };
         let is_own = created.node == Some(node) && !was_killed(timeline, node, life);
         let has_heard =
             is_own || created.span().to + ns(timeline.run.bounds.confirmation) <= span.from;
         let knows_all = has_heard && is_calm(timeline, life);
-        let mut last = (first, created);
-        for (call, op) in
-            self.calls.iter().filter(|(_, op)| proves(op) && op.span().to <= span.from)
-        {
-            if (knows_all || op.node == Some(node)) && op.span().to < until(last.1) {
-                last = (*call, *op);
+        if !is_own && !knows_all {
+            return None;
+        }
+
+        // Follow the chain of proofs, each of which must arrive before its predecessor runs out.
+        let mut last = creation;
+        for &(call, op) in self.calls.iter().filter(|(_, op)| is_earlier_proof(op)) {
+            let is_known = knows_all || op.node == Some(node);
+            if is_known && op.span().to < self.alive_until(last) {
+                last = call;
             }
         }
-        ((is_own || knows_all) && span.to < until(last.1)).then_some(last.0)
+        Some(last)
+    }
+
+    /// Returns the time until which a proof keeps the lease alive.
+    fn alive_until(&self, proof: OpIndex) -> u64 {
+        (self.timeline.ops[proof].invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS)
     }
 
     /// Returns the periods in which the owner could be certain, from its responses, that it held
     /// the grant.
     fn certain(&self, grant: &AckedGrant) -> Vec<Span> {
-        let tells_of_loss = |op: &ClientOp| match op.operation {
-            Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
-                lost.iter().any(|record| record.loser.1 == grant.token)
+        // The certainty ends when the owner begins to delete the grant, or learns of its loss.
+        let mut held = Span { from: grant.acked, to: self.timeline.run_end() };
+        if let Some(given_up) = self.timeline.names.given_up_at(grant) {
+            held.to = held.to.min(given_up);
+        }
+        for (_, op) in &self.calls {
+            if reports_loss(op, grant) {
+                held.to = held.to.min(op.span().to);
             }
-            Operation::KeepAlive { result, .. } => *result == Some(KeepAliveResult::Ended),
-            Operation::Renew { name, token, result: Some(result), .. } => {
-                name == grant.key
-                    && token == grant.token
-                    && !matches!(result, RegisterResult::Held { .. })
-            }
-            _ => false,
-        };
-        let lost =
-            self.calls.iter().filter(|(_, op)| tells_of_loss(op)).map(|(_, op)| op.span().to);
-        let end = lost
-            .chain(self.timeline.names.given_up_at(grant))
-            .fold(self.timeline.run_end(), u64::min);
-        let held = Span { from: grant.acked, to: end };
-        self.history
-            .certain()
-            .into_iter()
-            .filter_map(|(from, to)| held.meet(Span { from, to }))
-            .collect()
+        }
+
+        let lease_alive = self.history.certain().into_iter().map(|(from, to)| Span { from, to });
+        lease_alive.filter_map(|alive| held.meet(alive)).collect()
     }
 }
 
 impl<'t> LeasedGrant<'t> {
+    fn of(timeline: &'t Timeline, grant: &'t AckedGrant<'t>) -> Self {
+        let of_group = matches!(timeline.ops[grant.op].key(), ObjectKey::Group(_));
+        let index = if of_group { &timeline.groups } else { &timeline.names };
+
+        let deletions = index
+            .endings_of(grant)
+            .filter(|end| timeline.ops[end.call].operation.lease().is_none());
+        let given_up = deletions.map(|end| end.span.from).min().unwrap_or(u64::MAX);
+
+        let of_same_owner = index.of(grant.key).iter().filter(|other| other.owner == grant.owner);
+        let is_distinct = !of_group || of_same_owner.count() == 1;
+        Self { grant, of_group, given_up, is_distinct }
+    }
+
     pub fn key(&self) -> ObjectKey<'t> {
         if self.of_group {
             ObjectKey::Group(self.grant.key)
@@ -239,16 +295,19 @@ impl<'t> LeasedGrant<'t> {
         }
     }
 
+    /// Returns whether the view shows the grant. For a membership, any grant of the member counts.
     pub fn is_in(&self, view: &View) -> bool {
-        let AckedGrant { key, owner, token, .. } = *self.grant;
-        match self.of_group {
-            true => view.groups.get(key).is_some_and(|members| members.contains(owner)),
-            false => view.names.get(key).is_some_and(|shown| shown.0 == owner && shown.1 == token),
+        let grant = self.grant;
+        if self.of_group {
+            view.groups.get(grant.key).is_some_and(|members| members.contains(grant.owner))
+        } else {
+            let shown = view.names.get(grant.key);
+            shown.is_some_and(|(owner, token)| owner == grant.owner && token == grant.token)
         }
     }
 
-    /// Returns each node's last view that contains the grant and the following view, if both come
-    /// from the same incarnation.
+    /// Returns for each node the two consecutive views between which the grant first disappeared,
+    /// unless the node may have been killed meanwhile.
     pub fn last_seen<'h>(
         &self,
         timeline: &Timeline,
@@ -258,18 +317,23 @@ impl<'t> LeasedGrant<'t> {
         if !self.is_distinct {
             return Vec::new();
         }
-        let pairs = horizons.after(self.grant.invoked).filter_map(|views| {
-            let mut with_key = views.iter().take_while(|view| view.seen.at <= last_shown);
-            let first = with_key.position(|view| self.is_in(view.seen.view))?;
-            let next =
-                first + views[first..].iter().position(|view| !self.is_in(view.seen.view))?;
-            Some([views[next - 1].seen, views[next].seen])
-        });
+
+        let has_grant = |view: &DatedView| self.is_in(view.seen.view);
+        let mut pairs = Vec::new();
+        for views in horizons.after(self.grant.invoked) {
+            // No view after `last_shown` has the key, so the search can stop there.
+            let mut candidates = views.iter().take_while(|view| view.seen.at <= last_shown);
+            let Some(first) = candidates.position(has_grant) else { continue };
+            let views = &views[first..];
+            let Some(gone) = views.iter().position(|view| !has_grant(view)) else { continue };
+
+            let with = views[gone - 1].seen;
+            let without = views[gone].seen;
+            if !was_killed(timeline, with.node, Span { from: with.from, to: without.at }) {
+                pairs.push([with, without]);
+            }
+        }
         pairs
-            .filter(|[with, next]| {
-                !was_killed(timeline, with.node, Span { from: with.from, to: next.at })
-            })
-            .collect()
     }
 }
 
@@ -279,10 +343,10 @@ pub fn certain(
     leases: &BTreeMap<&str, UsedLease>,
     grant: &AckedGrant,
 ) -> Vec<Span> {
-    match grant.lease.and_then(|id| leases.get(id)) {
-        Some(lease) => lease.certain(grant),
-        None => Vec::from_iter(
-            Some(timeline.names.surely_held(grant, timeline.run_end())).filter(|s| !s.is_empty()),
-        ),
+    if let Some(lease) = grant.lease.and_then(|id| leases.get(id)) {
+        return lease.certain(grant);
     }
+
+    let held = timeline.names.surely_held(grant, timeline.run_end());
+    if held.is_empty() { Vec::new() } else { vec![held] }
 }

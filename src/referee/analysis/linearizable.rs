@@ -1,11 +1,13 @@
-//! Checks whether a single server that handles one operation at a time could have produced the
-//! run's results. Each key is checked separately.
+//! Checks whether a run is *linearizable*: whether a single server that handles one operation at a
+//! time could have produced its results.
+//!
+//! The search itself is in `quorate_check`. This module splits the history by key (a name, group or
+//! register), checks the keys in parallel, and translates a counterexample back into the run's
+//! operations. Splitting is sound because a history is linearizable if the history of each key is.
 
 use std::collections::BTreeMap;
 
-use quorate_check::models::{
-    GroupCall, KeyedRegisterCall, NameCall, check_groups, check_names, check_registers,
-};
+use quorate_check::models::{check_groups, check_names, check_registers};
 use quorate_check::{Budget, CheckResult, Counterexample};
 use rayon::prelude::*;
 
@@ -28,7 +30,7 @@ pub enum Scope {
     Writes,
 }
 
-/// Result for one name or group.
+/// The result for one key.
 pub enum KeyResult {
     Linearizable,
     /// The return of `culprit` is the first event that no order explains. `calls` contradict it.
@@ -49,87 +51,92 @@ pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
             return vec![("the history".to_owned(), KeyResult::Unknown(misplaced.to_string()))];
         }
     };
+
     let mut results = Vec::new();
     if matches!(scope, Scope::Names | Scope::Writes) {
-        let of_keys =
-            by_key(timeline, scope, &calls.names, &calls.name_events, |call: &NameCall| &call.name);
-        results.par_extend(
-            of_keys
-                .into_par_iter()
-                .map(|(key, of)| (key.clone(), result(timeline, of, check_names))),
-        );
+        let names = by_key(timeline, scope, &calls.names, &calls.name_events, |call| &call.name);
+        results.extend(check_keys(timeline, names, check_names));
     }
+
     if matches!(scope, Scope::Groups | Scope::Writes) {
-        let of_keys =
-            by_key(timeline, scope, &calls.groups, &calls.group_events, |call: &GroupCall| {
-                &call.group
-            });
-        results.par_extend(
-            of_keys
-                .into_par_iter()
-                .map(|(key, of)| (key.clone(), result(timeline, of, check_groups))),
-        );
+        let groups =
+            by_key(timeline, scope, &calls.groups, &calls.group_events, |call| &call.group);
+        results.extend(check_keys(timeline, groups, check_groups));
     }
+
     if scope == Scope::Registers {
-        let of_keys = by_key(
-            timeline,
-            scope,
-            &calls.registers,
-            &calls.register_events,
-            |call: &KeyedRegisterCall| &call.key,
-        );
-        results.par_extend(
-            of_keys
-                .into_par_iter()
-                .map(|(key, of)| (key.clone(), result(timeline, of, check_registers))),
-        );
+        let registers =
+            by_key(timeline, scope, &calls.registers, &calls.register_events, |call| &call.key);
+        results.extend(check_keys(timeline, registers, check_registers));
     }
     results
 }
 
-/// One key's operations in the checker's format, and the index of each in [`Timeline::ops`].
-type KeyCalls<C> = (Vec<C>, Vec<OpIndex>);
+/// The operations on one key.
+struct KeyCalls<'c, C> {
+    key: &'c String,
+    /// The operations in the checker's format.
+    calls: Vec<C>,
+    /// The index of each of `calls` in [`Timeline::ops`].
+    ops: Vec<OpIndex>,
+}
 
-/// Sorts operations by key. `events` has the position of each operation's invocation.
+/// A search for a linearization of one key's operations.
+type KeyChecker<C> = fn(&[C], &Budget) -> CheckResult;
+
+/// Sorts the operations in scope by key. `invocations` has the position of each operation's
+/// invocation in the history.
 fn by_key<'c, C: Clone>(
     timeline: &Timeline,
     scope: Scope,
     calls: &'c [C],
-    events: &[usize],
-    key: impl Fn(&C) -> &String,
-) -> Vec<(&'c String, KeyCalls<C>)> {
-    let mut keys = BTreeMap::<&String, KeyCalls<C>>::new();
-    for (call, event) in calls.iter().zip(events) {
+    invocations: &[usize],
+    key_of: impl Fn(&C) -> &String,
+) -> Vec<KeyCalls<'c, C>> {
+    let mut keys = BTreeMap::new();
+    for (call, invocation) in calls.iter().zip(invocations) {
         // The expiry of a lease that was never created has no operation of its own, so index 0 is
         // used.
-        let op = ops::invoked_by(&timeline.ops, *event).unwrap_or(OpIndex(0));
-        // The result of a keep-alive can show that a lease has ended.
-        let writes = timeline.ops[op].writes()
-            || matches!(timeline.ops[op].operation, Operation::KeepAlive { .. });
-        if writes || scope != Scope::Writes {
-            let (calls, ops) = keys.entry(key(call)).or_default();
-            calls.push(call.clone());
-            ops.push(op);
+        let index = ops::invoked_by(&timeline.ops, *invocation).unwrap_or(OpIndex(0));
+
+        // A keep-alive counts as a write, because its result can show that a lease has ended.
+        let op = &timeline.ops[index];
+        let is_write = op.writes() || matches!(op.operation, Operation::KeepAlive { .. });
+        if scope == Scope::Writes && !is_write {
+            continue;
         }
+
+        let key = key_of(call);
+        let of_key =
+            keys.entry(key).or_insert(KeyCalls { key, calls: Vec::new(), ops: Vec::new() });
+        of_key.calls.push(call.clone());
+        of_key.ops.push(index);
     }
-    keys.into_iter().collect()
+    keys.into_values().collect()
 }
 
-fn result<C>(
+fn check_keys<C: Send>(
     timeline: &Timeline,
-    (calls, ops): KeyCalls<C>,
-    check: fn(&[C], &Budget) -> CheckResult,
-) -> KeyResult {
-    match check(&calls, &Budget::steps(STEPS_MAX)) {
+    keys: Vec<KeyCalls<C>>,
+    checker: KeyChecker<C>,
+) -> Vec<(String, KeyResult)> {
+    keys.into_par_iter()
+        .map(|of_key| (of_key.key.clone(), check_key(timeline, &of_key, checker)))
+        .collect()
+}
+
+fn check_key<C>(timeline: &Timeline, of_key: &KeyCalls<C>, checker: KeyChecker<C>) -> KeyResult {
+    match checker(&of_key.calls, &Budget::steps(STEPS_MAX)) {
         CheckResult::Linearizable => KeyResult::Linearizable,
         CheckResult::Unknown(reason) => KeyResult::Unknown(reason),
         CheckResult::NotLinearizable(found) => {
+            // The counterexample refers to operations by their position among those of the key.
             let Counterexample { call, calls, states_before, .. } = *found;
-            let text = reason(&timeline.ops[ops[call]], &states_before);
+            let culprit = of_key.ops[call];
             KeyResult::NotLinearizable {
-                culprit: ops[call],
-                calls: calls.iter().map(|at| ops[*at]).collect(),
-                text,
+                culprit,
+                calls: calls.iter().map(|position| of_key.ops[*position]).collect(),
+                text: reason(&timeline.ops[culprit], &states_before),
             }
         }
     }
@@ -152,6 +159,7 @@ pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
             )
         }
     };
+
     // The states do not show their revisions.
     let revision = match culprit.operation {
         Operation::Members { result: Some(list), .. } if list.revision.is_some() => {

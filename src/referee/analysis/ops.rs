@@ -1,4 +1,17 @@
-//! Client operations, each assembled from its invocation and completion events.
+//! Assembles the clients' operations from the events of a history, and describes them in words.
+//!
+//! An *operation* is one request with its response. The history records it as two events of the
+//! same *process*, which is a client that sends one request at a time. The events of different
+//! processes interleave:
+//!
+//! ```text
+//! event 0: process 1 invokes "register job-1"    operation 0 begins
+//! event 1: process 2 invokes "whereis job-1"     operation 1 begins
+//! event 2: process 1 gets "granted, token 7"     operation 0 is acknowledged
+//! ```
+//!
+//! An operation is *acknowledged* if it has a result, even a negative one such as "name taken".
+//! Here, operation 1 never completes, so its outcome is unknown.
 
 use std::collections::HashMap;
 use std::ops::Index;
@@ -9,8 +22,9 @@ use serde::Serialize;
 use super::faults::Span;
 use crate::shared::finished::ServerNaming;
 use crate::shared::history::{
-    CreateLeaseResult, EndResult, EventKind, FailureCause, HistoryEvent, KeepAliveResult,
-    ObjectKey, Operation, Process, RegisterResult, Side,
+    CreateLeaseResult, EndResult, EventKind, FailureCause, HistoryEvent, JoinResult,
+    KeepAliveResult, MembersResult, ObjectKey, Operation, Process, RegisterResult, Side,
+    WhereisResult,
 };
 use crate::shared::registers::{CasResult, ReadResult};
 
@@ -19,16 +33,22 @@ use crate::shared::registers::{CasResult, ReadResult};
 pub struct ClientOp<'a> {
     /// Index of the invocation among the run's events.
     pub index: u64,
+    /// The client that sent the request.
     pub process: u64,
+    /// The node that the request was sent to.
     pub node: Option<NodeId>,
+    /// The side of the partition that the node was on at the invocation.
     pub side: Option<Side>,
+    /// The time at which the client sent the request, in nanoseconds of the run.
     pub invoked: u64,
-    /// When the client stopped waiting. `None` if the run ended first.
+    /// The time at which the client stopped waiting. `None` if the run ended first.
     pub ended: Option<u64>,
     pub outcome: OpOutcome,
     /// The operation, with its result if the outcome is `Ok`.
     pub operation: &'a Operation,
+    /// The reason why the operation has no result.
     pub cause: Option<FailureCause>,
+    /// The same reason as a text for people.
     pub error: Option<&'a str>,
     naming: ServerNaming,
     /// True if joins and member lists represent the messages of the broadcast workload.
@@ -58,10 +78,14 @@ impl<'a> Index<OpIndex> for [ClientOp<'a>] {
     }
 }
 
+/// The outcome of an operation, in Jepsen's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OpOutcome {
+    /// The operation has a result.
     Ok,
+    /// The operation certainly had no effect.
     Fail,
+    /// The operation may have taken effect, or may do so later.
     Info,
 }
 
@@ -99,18 +123,20 @@ impl ClientOutcome {
     }
 }
 
-/// Returns the client operations in invocation order. An operation that never returned is `Info`.
+/// Pairs each invocation with its completion. Returns the operations in order of invocation.
 pub fn pair(
     events: &[HistoryEvent],
     naming: ServerNaming,
     is_broadcast: bool,
 ) -> Vec<ClientOp<'_>> {
     let mut ops: Vec<ClientOp> = Vec::new();
-    let mut open: HashMap<u64, usize> = HashMap::new();
+    let mut pending_by_process: HashMap<u64, usize> = HashMap::new();
     for event in events {
         let Process::Client(process) = event.process else { continue };
+
+        // The outcome is unknown until a completion says otherwise.
         if event.kind == EventKind::Invoke {
-            open.insert(process, ops.len());
+            pending_by_process.insert(process, ops.len());
             ops.push(ClientOp {
                 index: event.index,
                 process,
@@ -127,18 +153,9 @@ pub fn pair(
             });
             continue;
         }
-        let Some(at) = open.remove(&process) else { continue };
-        let op = &mut ops[at];
-        op.ended = Some(event.time);
-        op.cause = event.cause;
-        op.error = event.error.as_deref();
-        op.outcome = match event.kind {
-            EventKind::Ok => OpOutcome::Ok,
-            EventKind::Fail => OpOutcome::Fail,
-            EventKind::Info | EventKind::Invoke => OpOutcome::Info,
-        };
-        if op.outcome == OpOutcome::Ok {
-            op.operation = &event.operation;
+
+        if let Some(position) = pending_by_process.remove(&process) {
+            ops[position].complete(event);
         }
     }
     ops
@@ -157,6 +174,22 @@ pub fn invoked_by(ops: &[ClientOp], event: usize) -> Option<OpIndex> {
 }
 
 impl<'a> ClientOp<'a> {
+    fn complete(&mut self, completion: &'a HistoryEvent) {
+        self.ended = Some(completion.time);
+        self.cause = completion.cause;
+        self.error = completion.error.as_deref();
+        self.outcome = match completion.kind {
+            EventKind::Ok => OpOutcome::Ok,
+            EventKind::Fail => OpOutcome::Fail,
+            EventKind::Info | EventKind::Invoke => OpOutcome::Info,
+        };
+
+        // A successful completion repeats the request, and adds the result.
+        if self.outcome == OpOutcome::Ok {
+            self.operation = &completion.operation;
+        }
+    }
+
     /// Returns when the operation was acknowledged, if it was.
     pub fn acked(&self) -> Option<u64> {
         if self.outcome == OpOutcome::Ok { self.ended } else { None }
@@ -173,10 +206,13 @@ impl<'a> ClientOp<'a> {
         self.outcome != OpOutcome::Fail
     }
 
+    /// Returns the kind of operation, which Jepsen calls `f`.
     pub fn f(&self) -> &'static str {
         event_word(self.operation)
     }
 
+    /// Returns whether the request tries to change something that clients can read, whatever its
+    /// outcome.
     pub fn writes(&self) -> bool {
         match self.operation {
             // Nobody else can read what a renewal or a keep-alive changes.
@@ -188,7 +224,7 @@ impl<'a> ClientOp<'a> {
         }
     }
 
-    /// Returns whether the operation changed, or may have changed, the state. A rejected operation
+    /// Returns whether the operation changed, or may have changed, its key. A rejected operation
     /// never does.
     pub fn changes(&self) -> bool {
         self.possible() && self.operation.changes()
@@ -203,102 +239,65 @@ impl<'a> ClientOp<'a> {
         self.node.map_or("a server".to_owned(), |node| self.naming.name(node))
     }
 
-    /// Describes the operation in one line.
+    /// Describes the operation in one line: `register job-1 for alice: granted, token 7`.
     pub fn describe(&self) -> String {
-        let mut line = match self.operation {
-            Operation::Join { member, result, .. } if self.is_broadcast => {
-                let result = if result.is_some() { ": ok" } else { "" };
-                format!("broadcast {member}{result}")
+        let request = self.describe_request();
+        let result = self.describe_result();
+        let failure = match ClientOutcome::of(self) {
+            ClientOutcome::Responded => "",
+            ClientOutcome::Rejected => ": rejected, not applied",
+            ClientOutcome::Unknown => ": outcome unknown",
+            ClientOutcome::NoResponse => ": no response",
+        };
+
+        match result {
+            Some(result) => format!("{request}: {result}{failure}"),
+            None => format!("{request}{failure}"),
+        }
+    }
+
+    fn describe_request(&self) -> String {
+        match self.operation {
+            // Names.
+            Operation::Register { name, owner, lease, .. } => {
+                format!("register {name} for {owner}{}", under(lease))
             }
-            Operation::Members { group, result } if self.is_broadcast => match result {
-                Some(read) => {
-                    let messages: Vec<&str> = read.members.iter().map(String::as_str).collect();
-                    format!("read messages in {group}: {{{}}}", messages.join(", "))
-                }
-                None => format!("read messages in {group}"),
-            },
-            Operation::Register { name, owner, lease, result } => {
-                format!("register {name} for {owner}{}{}", under(lease), registered_as(result))
+            Operation::Renew { name, owner, lease, token, .. } => {
+                format!("renew {name} for {owner}{} with token {token}", under(lease))
             }
-            Operation::Renew { name, owner, lease, token, result } => {
-                format!(
-                    "renew {name} for {owner}{} with token {token}{}",
-                    under(lease),
-                    registered_as(result)
-                )
+            Operation::Unregister { name, token, .. } => {
+                format!("unregister {name}{}", with_token(token))
             }
-            Operation::Unregister { name, token, result } => {
-                format!("unregister {name}{}{}", with_token(token), ended_as(result))
+            Operation::Whereis { name, .. } => format!("whereis {name}"),
+
+            // Groups, which the broadcast workload uses as sets of messages.
+            Operation::Join { member, .. } if self.is_broadcast => format!("broadcast {member}"),
+            Operation::Members { group, .. } if self.is_broadcast => {
+                format!("read messages in {group}")
             }
-            Operation::Whereis { name, result } => match result {
-                Some(found) => match (&found.owner, &found.token) {
-                    (Some(owner), Some(token)) => format!("whereis {name}: {owner}, token {token}"),
-                    (Some(owner), None) => format!("whereis {name}: {owner}"),
-                    (None, _) => format!("whereis {name}: nobody"),
-                },
-                None => format!("whereis {name}"),
-            },
-            Operation::Join { group, member, lease, result } => {
-                let result = match result {
-                    Some(joined) if joined.no_lease => ": lease expired or revoked".to_owned(),
-                    Some(joined) if joined.new => format!(": joined, token {}", joined.token),
-                    Some(joined) => format!(": already a member, token {}", joined.token),
-                    None => String::new(),
-                };
-                format!("join {group} as {member}{}{result}", under(lease))
+            Operation::Join { group, member, lease, .. } => {
+                format!("join {group} as {member}{}", under(lease))
             }
-            Operation::Read { key, result } => match result {
-                Some(ReadResult::Value(value)) => format!("read {}: {value}", key.label()),
-                Some(ReadResult::Missing) => format!("read {}: does not exist", key.label()),
-                None => format!("read {}", key.label()),
-            },
-            Operation::Write { key, value } => {
-                let result = if self.outcome == OpOutcome::Ok { ": ok" } else { "" };
-                format!("write {value} to {}{result}", key.label())
+            Operation::Leave { group, member, token, .. } => {
+                format!("leave {group} as {member}{}", with_token(token))
             }
-            Operation::Cas { key, from, to, result } => {
-                let result = match result {
-                    Some(CasResult::Swapped) => ": ok",
-                    Some(CasResult::Mismatch) => ": precondition failed",
-                    None => "",
-                };
-                format!("cas {} from {from} to {to}{result}", key.label())
+            Operation::Members { group, .. } => format!("members of {group}"),
+
+            // Registers.
+            Operation::Read { key, .. } => format!("read {}", key.label()),
+            Operation::Write { key, value } => format!("write {value} to {}", key.label()),
+            Operation::Cas { key, from, to, .. } => {
+                format!("cas {} from {from} to {to}", key.label())
             }
-            Operation::CreateLease { lease, ttl_ms, result } => {
-                let result = match result {
-                    Some(CreateLeaseResult::Made) => ": created",
-                    Some(CreateLeaseResult::Rejected) => ": id already in use",
-                    None => "",
-                };
-                format!("create lease {lease} with TTL {ttl_ms} ms{result}")
+
+            // Leases.
+            Operation::CreateLease { lease, ttl_ms, .. } => {
+                format!("create lease {lease} with TTL {ttl_ms} ms")
             }
-            Operation::KeepAlive { lease, result, .. } => {
-                let result = match result {
-                    Some(KeepAliveResult::Alive { .. }) => ": ok",
-                    Some(KeepAliveResult::Ended) => ": expired or revoked",
-                    Some(KeepAliveResult::Unknown) => ": unknown lease",
-                    None => "",
-                };
-                format!("keep lease {lease} alive{result}")
-            }
-            Operation::Revoke { lease, result } => {
-                format!("revoke lease {lease}{}", ended_as(result))
-            }
-            Operation::Leave { group, member, token, result } => {
-                format!("leave {group} as {member}{}{}", with_token(token), ended_as(result))
-            }
-            Operation::Members { group, result } => match result {
-                Some(membership) => {
-                    let members: Vec<&str> =
-                        membership.members.iter().map(String::as_str).collect();
-                    let revision = membership
-                        .revision
-                        .map(|r| format!(" at revision {r}"))
-                        .unwrap_or_default();
-                    format!("members of {group}: {{{}}}{revision}", members.join(", "))
-                }
-                None => format!("members of {group}"),
-            },
+            Operation::KeepAlive { lease, .. } => format!("keep lease {lease} alive"),
+            Operation::Revoke { lease, .. } => format!("revoke lease {lease}"),
+
+            // Events that are not requests to the system.
             Operation::GuardedWrite { .. }
             | Operation::Watched(_)
             | Operation::Fault(_)
@@ -309,14 +308,64 @@ impl<'a> ClientOp<'a> {
             | Operation::End
             | Operation::View(_)
             | Operation::Conflicts { .. } => self.f().to_owned(),
-        };
-        match ClientOutcome::of(self) {
-            ClientOutcome::Responded => {}
-            ClientOutcome::Rejected => line.push_str(": rejected, not applied"),
-            ClientOutcome::Unknown => line.push_str(": outcome unknown"),
-            ClientOutcome::NoResponse => line.push_str(": no response"),
         }
-        line
+    }
+
+    /// Returns `None` if the operation has no result.
+    fn describe_result(&self) -> Option<String> {
+        let text = match self.operation {
+            // Names and groups.
+            Operation::Register { result: Some(result), .. }
+            | Operation::Renew { result: Some(result), .. } => describe_registration(result),
+            Operation::Whereis { result: Some(found), .. } => describe_owner(found),
+            Operation::Join { result: Some(_), .. } if self.is_broadcast => "ok".to_owned(),
+            Operation::Join { result: Some(joined), .. } => describe_join(joined),
+            Operation::Members { result: Some(list), .. } => self.describe_members(list),
+
+            // Deletions of any kind.
+            Operation::Unregister { result: Some(result), .. }
+            | Operation::Leave { result: Some(result), .. }
+            | Operation::Revoke { result: Some(result), .. } => match result {
+                EndResult::Now => "deleted".to_owned(),
+                EndResult::Before => "already deleted".to_owned(),
+                EndResult::Absent => "not found".to_owned(),
+                EndResult::Never => "no such token".to_owned(),
+            },
+
+            // Registers.
+            Operation::Read { result: Some(result), .. } => match result {
+                ReadResult::Value(value) => value.to_string(),
+                ReadResult::Missing => "does not exist".to_owned(),
+            },
+            Operation::Write { .. } if self.outcome == OpOutcome::Ok => "ok".to_owned(),
+            Operation::Cas { result: Some(result), .. } => match result {
+                CasResult::Swapped => "ok".to_owned(),
+                CasResult::Mismatch => "precondition failed".to_owned(),
+            },
+
+            // Leases.
+            Operation::CreateLease { result: Some(result), .. } => match result {
+                CreateLeaseResult::Made => "created".to_owned(),
+                CreateLeaseResult::Rejected => "id already in use".to_owned(),
+            },
+            Operation::KeepAlive { result: Some(result), .. } => match result {
+                KeepAliveResult::Alive { .. } => "ok".to_owned(),
+                KeepAliveResult::Ended => "expired or revoked".to_owned(),
+                KeepAliveResult::Unknown => "unknown lease".to_owned(),
+            },
+
+            _ => return None,
+        };
+        Some(text)
+    }
+
+    fn describe_members(&self, list: &MembersResult) -> String {
+        let members: Vec<&str> = list.members.iter().map(String::as_str).collect();
+        let members = members.join(", ");
+        match list.revision {
+            Some(revision) if !self.is_broadcast => format!("{{{members}}} at revision {revision}"),
+            _ => format!("{{{members}}}"),
+        }
     }
 }
 
@@ -324,30 +373,35 @@ fn under(lease: &Option<String>) -> String {
     lease.as_ref().map(|lease| format!(" under lease {lease}")).unwrap_or_default()
 }
 
-fn registered_as(result: &Option<RegisterResult>) -> String {
-    match result {
-        Some(RegisterResult::Granted { token, .. }) => format!(": granted, token {token}"),
-        Some(RegisterResult::Held { token }) => format!(": already the owner, token {token}"),
-        Some(RegisterResult::Taken { owner, token }) => {
-            format!(": taken by {owner}, token {token}")
-        }
-        Some(RegisterResult::Stale) => ": that grant no longer exists".to_owned(),
-        Some(RegisterResult::NoLease) => ": lease expired or revoked".to_owned(),
-        None => String::new(),
-    }
-}
-
 fn with_token(token: &Option<String>) -> String {
     token.as_ref().map(|token| format!(" with token {token}")).unwrap_or_default()
 }
 
-fn ended_as(result: &Option<EndResult>) -> &'static str {
+fn describe_registration(result: &RegisterResult) -> String {
     match result {
-        Some(EndResult::Now) => ": deleted",
-        Some(EndResult::Before) => ": already deleted",
-        Some(EndResult::Absent) => ": not found",
-        Some(EndResult::Never) => ": no such token",
-        None => "",
+        RegisterResult::Granted { token, .. } => format!("granted, token {token}"),
+        RegisterResult::Held { token } => format!("already the owner, token {token}"),
+        RegisterResult::Taken { owner, token } => format!("taken by {owner}, token {token}"),
+        RegisterResult::Stale => "that grant no longer exists".to_owned(),
+        RegisterResult::NoLease => "lease expired or revoked".to_owned(),
+    }
+}
+
+fn describe_owner(found: &WhereisResult) -> String {
+    match (&found.owner, &found.token) {
+        (Some(owner), Some(token)) => format!("{owner}, token {token}"),
+        (Some(owner), None) => owner.clone(),
+        (None, _) => "nobody".to_owned(),
+    }
+}
+
+fn describe_join(joined: &JoinResult) -> String {
+    if joined.no_lease {
+        "lease expired or revoked".to_owned()
+    } else if joined.new {
+        format!("joined, token {}", joined.token)
+    } else {
+        format!("already a member, token {}", joined.token)
     }
 }
 

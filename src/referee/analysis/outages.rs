@@ -1,5 +1,16 @@
-//! Availability as time without service. Counting requests would hide an outage, because a blocked
-//! client sends few of them (coordinated omission).
+//! Measures availability as time without service. Counting failed requests would hide an outage,
+//! because a blocked client sends few of them (coordinated omission).
+//!
+//! A request is *troubled* if it failed or was slow. An *outage* of a server is a period between
+//! two served requests in which its requests were troubled. For example:
+//!
+//! ```text
+//! writes   served   served   failed   failed   slow.......served   served
+//! outage                     |---------------------------------|
+//! ```
+//!
+//! Outages are measured separately for each kind of request, such as writes or reads. The caller
+//! *chooses* the kind with a predicate.
 
 use quorate_api::NodeId;
 
@@ -34,76 +45,113 @@ pub fn find(
     node: NodeId,
     is_chosen: fn(&ClientOp) -> bool,
 ) -> Vec<ServerOutage> {
-    let requests: Vec<&ClientOp> = timeline
-        .ops
-        .iter()
-        .filter(|op| op.node == Some(node) && op.ended.is_some())
+    // A response that the referee dropped on purpose is not held against the server.
+    let requests: Vec<&ClientOp> = completed_at(timeline, node)
         .filter(|op| op.cause != Some(FailureCause::ResponseDropped))
         .collect();
-    let mut times: Vec<u64> =
-        requests.iter().filter_map(|op| Some(op.acked()? - op.invoked)).collect();
-    times.sort_unstable();
-    let slow = SLOW_NS + 2 * times.get(times.len() / 2).unwrap_or(&0);
 
+    let slow_ns = SLOW_NS + 2 * median_latency(&requests);
+    let mut troubled = requests.clone();
+    troubled.retain(|op| op.acked().is_none() || op.span().len() > slow_ns);
+
+    // The two extra times make gaps before the first and after the last served request.
     let chosen = requests.iter().filter(|op| is_chosen(op));
-    let mut served: Vec<u64> = chosen.filter_map(|op| op.acked()).chain([0, u64::MAX]).collect();
+    let mut served: Vec<u64> = chosen.filter_map(|op| op.acked()).collect();
+    served.extend([0, u64::MAX]);
     served.sort_unstable();
 
-    let troubled: Vec<&ClientOp> = requests
-        .iter()
-        .copied()
-        .filter(|op| op.acked().is_none() || op.span().len() > slow)
-        .collect();
-    let outage = |gap: &[u64]| {
-        let position = |time: u64| troubled.partition_point(|op| op.invoked < time);
-        let within = &troubled[position(gap[0])..position(gap[1])];
-        let mut requests = OutcomeCount::default();
-        within.iter().filter(|op| is_chosen(op)).for_each(|op| requests.add(op));
-        let last = within.iter().map(|op| op.span().to).max()?;
-        let span = Span { from: within[0].invoked, to: last.min(gap[1]) };
-        (requests.all() > 0 && span.len() >= SHORTEST_NS).then_some(ServerOutage { span, requests })
-    };
-    served.windows(2).filter_map(outage).collect()
+    let gaps = served.windows(2).map(|pair| Span { from: pair[0], to: pair[1] });
+    gaps.filter_map(|gap| outage_within(gap, &troubled, is_chosen)).collect()
+}
+
+/// Returns the outage in a gap between two served requests, if there is one. `troubled` must be
+/// sorted by invocation.
+fn outage_within(
+    gap: Span,
+    troubled: &[&ClientOp],
+    is_chosen: fn(&ClientOp) -> bool,
+) -> Option<ServerOutage> {
+    let start = troubled.partition_point(|op| op.invoked < gap.from);
+    let end = troubled.partition_point(|op| op.invoked < gap.to);
+    let sent_in_gap = &troubled[start..end];
+
+    let mut requests = OutcomeCount::default();
+    for op in sent_in_gap.iter().filter(|op| is_chosen(op)) {
+        requests.add(op);
+    }
+    if requests.all() == 0 {
+        return None;
+    }
+
+    let last_end = sent_in_gap.iter().map(|op| op.span().to).max()?;
+    let span = Span { from: sent_in_gap[0].invoked, to: last_end.min(gap.to) };
+    if span.len() >= SHORTEST_NS { Some(ServerOutage { span, requests }) } else { None }
+}
+
+/// Returns the median latency of the served requests in nanoseconds, or 0 if there are none.
+fn median_latency(requests: &[&ClientOp]) -> u64 {
+    let mut latencies: Vec<u64> =
+        requests.iter().filter_map(|op| Some(op.acked()? - op.invoked)).collect();
+    latencies.sort_unstable();
+    latencies.get(latencies.len() / 2).copied().unwrap_or(0)
 }
 
 /// Returns the periods in which each server was certainly stopped, or served no chosen request.
-///
-/// All clients of a server may be blocked in requests of another kind. That counts only while the
-/// chosen kind fails at some running server, because stale reads work while writes fail.
 pub fn of_servers(timeline: &Timeline, is_chosen: fn(&ClientOp) -> bool) -> SpansByNode {
-    let found = |node, kind| Vec::from_iter(find(timeline, node, kind).iter().map(|it| it.span));
-    let nodes = timeline.run.header.nodes.iter();
-    let mut outages = SpansByNode::from_iter(nodes.map(|node| (*node, found(*node, is_chosen))));
-    let while_running =
-        outages.iter().flat_map(|(node, own)| spans::difference(own, &down(timeline, *node)));
-    let anywhere = spans::union(while_running);
+    let mut outages = SpansByNode::new();
+    let mut while_running = Vec::new();
+    for &node in &timeline.run.header.nodes {
+        let own = outage_spans(timeline, node, is_chosen);
+        while_running.extend(spans::difference(&own, &down(timeline, node)));
+        outages.insert(node, own);
+    }
+    let at_any_running_server = spans::union(while_running);
 
-    for (node, own) in &mut outages {
-        own.extend(spans::intersection(&found(*node, |_| true), &anywhere));
-        let stops = timeline.faults.felt().filter(|fault| fault.stops_node(*node));
+    for (&node, own) in &mut outages {
+        // All clients of a server may be blocked in requests of another kind. That counts only
+        // while the chosen kind fails at some running server, because stale reads work while writes
+        // fail.
+        let of_any_kind = outage_spans(timeline, node, |_| true);
+        own.extend(spans::intersection(&of_any_kind, &at_any_running_server));
+
+        let stops = timeline.faults.felt().filter(|fault| fault.stops_node(node));
         own.extend(stops.filter_map(|fault| fault.in_force(timeline.run_end())));
         *own = spans::union(own.drain(..));
     }
     outages
 }
 
+fn outage_spans(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Span> {
+    find(timeline, node, is_chosen).iter().map(|outage| outage.span).collect()
+}
+
 /// Returns the outages of a client beside the server `home` that fails over without delay: the
 /// periods in which each server had an outage, or was behind a partition.
 pub fn with_failover(timeline: &Timeline, home: NodeId, of_servers: &SpansByNode) -> Vec<Span> {
-    let mut left = of_servers[&home].clone();
+    let mut unserved = of_servers[&home].clone();
     for (node, outages) in of_servers {
-        let useless = [outages.clone(), connectivity::apart(timeline, home, *node)].concat();
-        left = spans::intersection(&left, &useless);
+        let unusable = [outages.clone(), connectivity::apart(timeline, home, *node)].concat();
+        unserved = spans::intersection(&unserved, &unusable);
     }
-    left.retain(|span| span.len() >= SHORTEST_NS);
-    left
+
+    unserved.retain(|span| span.len() >= SHORTEST_NS);
+    unserved
 }
 
-/// Returns the periods in which a server was stopped, or had requests that a stop had caught.
+/// Returns the periods in which a server may have been stopped, extended by the requests that were
+/// in flight during a stop.
 pub fn down(timeline: &Timeline, node: NodeId) -> Vec<Span> {
     let stopped = connectivity::stopped(timeline, node);
-    let requests = timeline.ops.iter().filter(|op| op.node == Some(node) && op.ended.is_some());
-    let caught =
-        requests.map(ClientOp::span).filter(|span| stopped.iter().any(|it| it.touches(*span)));
+    let caught = completed_at(timeline, node)
+        .map(ClientOp::span)
+        .filter(|request| stopped.iter().any(|stop| stop.touches(*request)));
     spans::union(caught.chain(stopped.iter().copied()))
+}
+
+/// Returns the requests to a server, except those that were still pending when the run ended.
+fn completed_at<'t>(
+    timeline: &'t Timeline,
+    node: NodeId,
+) -> impl Iterator<Item = &'t ClientOp<'t>> {
+    timeline.ops.iter().filter(move |op| op.node == Some(node) && op.ended.is_some())
 }

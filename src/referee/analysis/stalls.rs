@@ -1,12 +1,17 @@
-//! Periods in which the test machine stalled. Delays during a stall are not held against a system.
+//! Keeps freezes of the test machine from being held against a system.
+//!
+//! A *stall* is a period in which the referee itself did not run, because the machine was
+//! overloaded or suspended. The nodes may not have run either, so the clock of a deadline stops
+//! during a stall. For example, a deadline of 12 s from time 0 moves to 22 s if the machine stalls
+//! from 10 s to 20 s.
 
 use super::faults::Span;
 use crate::shared::history::{HistoryEvent, Operation};
 
-/// The stalls of a run.
+/// The stalls of a run. They may overlap, and one may contain another.
 #[derive(Clone, Debug, Default)]
 pub struct Stalls {
-    /// Sorted by end time.
+    /// Sorted by end time, because the history records a stall when it is over.
     all: Vec<Span>,
     /// Length of the longest stall, which bounds how far a search by end time has to look.
     longest: u64,
@@ -14,11 +19,13 @@ pub struct Stalls {
 
 impl Stalls {
     pub fn of(events: &[HistoryEvent]) -> Self {
-        let stalls = events.iter().filter_map(|event| match event.operation {
-            Operation::Stall { since } => Some(Span { from: since, to: event.time }),
-            _ => None,
-        });
-        Self::new(stalls.collect())
+        let mut all = Vec::new();
+        for event in events {
+            if let Operation::Stall { since } = event.operation {
+                all.push(Span { from: since, to: event.time });
+            }
+        }
+        Self::new(all)
     }
 
     fn new(all: Vec<Span>) -> Self {
@@ -29,10 +36,12 @@ impl Stalls {
         &self.all
     }
 
+    /// Returns whether the machine stalled at any time within the span.
     pub fn touch(&self, span: Span) -> bool {
-        let mut near =
-            self.since(span.from).iter().take_while(|stall| self.may_have_begun(stall, span.to));
-        near.any(|stall| stall.touches(span))
+        self.since(span.from)
+            .iter()
+            .take_while(|stall| self.may_have_begun(stall, span.to))
+            .any(|stall| stall.touches(span))
     }
 
     /// Returns the time at which `duration` nanoseconds have passed since `from`, not counting
@@ -43,8 +52,11 @@ impl Stalls {
             if !self.may_have_begun(stall, end) {
                 break;
             }
+
+            // Each extension can bring further stalls before the deadline.
             if stall.from < end {
-                end = end.saturating_add(stall.to.saturating_sub(stall.from.max(from)));
+                let lost = Span { from: stall.from.max(from), to: stall.to };
+                end = end.saturating_add(lost.len());
             }
         }
         end
@@ -55,7 +67,8 @@ impl Stalls {
         &self.all[self.all.partition_point(|stall| stall.to < time)..]
     }
 
-    /// Returns whether this stall, or any that ends later, may have begun by that time.
+    /// Returns whether this stall, or any that ends later, may have begun by that time. The stalls
+    /// are not sorted by their beginnings, so a search can stop only when this is false.
     fn may_have_begun(&self, stall: &Span, by: u64) -> bool {
         stall.to.saturating_sub(self.longest) <= by
     }

@@ -1,42 +1,60 @@
-//! Sorts and indexes a run once, for use by all analyses.
+//! Sorts and indexes the history of a run once, for use by all analyses.
+//!
+//! A [`Timeline`] holds the evidence of a run:
+//!
+//! - An *operation* is a client's request with its response.
+//! - A *view* is a sample of one node's local state, which the referee takes periodically.
+//! - A *grant* is one registration of a name or one membership in a group, from its creation to its
+//!   deletion.
+//!
+//! It also defines the *final state* of a key (a name or a group). Reads and views count as final
+//! if they began after both the last write to the key and the last heal. For example, if `job-1`
+//! was last written at 8 s and the last fault was healed at 10 s, its state is final from 10 s.
+//! Only the *core* nodes count: those that no permanent fault has stopped or cut off from the
+//! majority.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 
 use quorate_api::NodeId;
 
-use super::faults::RecordedFaults;
+use super::faults::{RecordedFaults, Span};
 use super::grants::{self, AckedGrant, GrantIndex};
 use super::ops::{self, ClientOp, OpIndex};
 use super::stalls::Stalls;
 use crate::shared::finished::FinishedRun;
 use crate::shared::history::{
-    Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View, WhereisResult,
+    Conflict, EventKind, HistoryEvent, ObjectKey, Operation, Process, View,
 };
 use crate::shared::leases::{self, LeaseHistories};
 
 /// Time after the latest possible end of a lease in which its grants may still be shown.
 const EXPIRY_SHOWS_NS: u64 = 2_000_000_000;
 
-/// Run with its operations, faults, observations and grants in order.
+/// A run with its operations, faults, views and grants in order. All times are nanoseconds since
+/// the run began.
 pub struct Timeline<'a> {
     pub run: &'a FinishedRun,
     /// Sorted by invocation time.
     pub ops: Vec<ClientOp<'a>>,
     pub faults: RecordedFaults,
     pub stalls: Stalls,
-    /// In the order in which the observations ended.
+    /// Sorted by the time at which they ended.
     pub views: Vec<ObservedView<'a>>,
+    /// Sorted by time.
     pub reports: Vec<ConflictReport<'a>>,
+    /// The grants of names.
     pub names: GrantIndex<'a>,
+    /// The grants of memberships.
     pub groups: GrantIndex<'a>,
     pub leases: LeaseHistories<'a>,
     /// Nodes that must agree at the end.
     core: Vec<NodeId>,
+    /// The time of the last change to each key, which may be an expiry.
     last_write: BTreeMap<ObjectKey<'a>, u64>,
     /// Successful reads of each name and group.
     reads: HashMap<ObjectKey<'a>, Vec<OpIndex>>,
-    /// Range of `views` that includes all observations of a name or group.
+    /// For each name and group, the range of `views` from the first to the last view that has it.
     showing: HashMap<ObjectKey<'a>, Range<usize>>,
     /// Names and fencing tokens of grants that lost a conflict, according to any node.
     losers: HashSet<(&'a str, &'a str)>,
@@ -51,81 +69,42 @@ pub struct FinalOwner<'a> {
     pub at: u64,
 }
 
-/// The latest value from each node, so that later observations supersede a stale read just after a
-/// heal.
-struct Latest<T>(BTreeMap<Option<NodeId>, (u64, T)>);
-
-impl<T> Default for Latest<T> {
-    fn default() -> Self {
-        Self(BTreeMap::new())
-    }
-}
-
-impl<T> Latest<T> {
-    fn add(&mut self, node: Option<NodeId>, from: u64, value: T) {
-        match self.0.get(&node) {
-            Some((later, _)) if *later > from => {}
-            _ => drop(self.0.insert(node, (from, value))),
-        }
-    }
-
-    fn all(self) -> Vec<T> {
-        self.0.into_values().map(|(_, value)| value).collect()
-    }
+/// A period in which the expiry of a grant may become visible.
+pub struct ExpiryWindow<'a> {
+    pub key: ObjectKey<'a>,
+    pub span: Span,
 }
 
 impl<'a> Timeline<'a> {
     pub fn of(run: &'a FinishedRun) -> Self {
         let ops = ops::pair(&run.events, run.naming(), run.is_broadcast());
         let faults = RecordedFaults::of(&run.events);
-        let (views, reports) = views(&run.events);
+        let views = collect_views(&run.events);
+        let reports = collect_reports(&run.events);
         let leases = leases::of(&run.events);
-        let names =
-            grants::collect(&ops, true, run.guarantees.one_order, &leases, faults.run_end());
-        let groups =
-            grants::collect(&ops, false, run.guarantees.one_order, &leases, faults.run_end());
-        let mut last_write = BTreeMap::new();
-        for op in ops.iter().filter(|op| op.changes()) {
-            let at = op.ended.unwrap_or(op.invoked);
-            let last = last_write.entry(op.key()).or_insert(at);
-            *last = at.max(*last);
-        }
-        let mut reads: HashMap<ObjectKey, Vec<OpIndex>> = HashMap::new();
-        for (at, op) in ops::indexed(&ops).filter(|(_, op)| op.acked().is_some()) {
-            if matches!(op.operation, Operation::Whereis { .. } | Operation::Members { .. }) {
-                reads.entry(op.key()).or_default().push(at);
-            }
-        }
-        let mut showing: HashMap<ObjectKey, Range<usize>> = HashMap::new();
-        for (at, seen) in views.iter().enumerate() {
-            let names = seen.view.names.keys().map(|name| ObjectKey::Name(name));
-            for key in names.chain(seen.view.groups.keys().map(|group| ObjectKey::Group(group))) {
-                showing.entry(key).or_insert(at..at).end = at + 1;
-            }
-        }
-        let records = reports.iter().flat_map(|report| report.records);
-        let losers =
-            records.map(|record| (record.name.as_str(), record.loser.1.as_str())).collect();
-        let core = faults.core(&run.header.nodes);
+        let one_order = run.guarantees.one_order;
+
         let mut timeline = Self {
+            names: grants::of_names(&ops, one_order, &leases, faults.run_end()),
+            groups: grants::of_groups(&ops, one_order, &leases, faults.run_end()),
+            stalls: Stalls::of(&run.events),
+            core: faults.core(&run.header.nodes),
+            last_write: last_writes(&ops),
+            reads: reads_by_key(&ops),
+            showing: view_ranges(&views),
+            losers: recorded_losers(&reports),
             run,
             ops,
             faults,
-            stalls: Stalls::of(&run.events),
             views,
             reports,
-            names,
-            groups,
             leases,
-            core,
-            last_write,
-            reads,
-            showing,
-            losers,
         };
-        for (key, _, until) in timeline.expiries() {
-            let last = timeline.last_write.entry(key).or_insert(0);
-            *last = until.max(*last);
+
+        // An expiry changes a key without any operation, so it also delays the final state.
+        for expiry in timeline.expiries() {
+            let last = timeline.last_write.entry(expiry.key).or_insert(0);
+            *last = expiry.span.to.max(*last);
         }
         timeline
     }
@@ -135,25 +114,25 @@ impl<'a> Timeline<'a> {
         ops::indexed(&self.ops)
     }
 
-    /// Returns the names and groups whose grants may expire, each with the period in which the
-    /// expiry may become visible.
-    pub fn expiries(&self) -> Vec<(ObjectKey<'a>, u64, u64)> {
-        let names = self.names.all().map(|grant| (ObjectKey::Name(grant.key), grant.lease));
-        let groups = self.groups.all().map(|grant| (ObjectKey::Group(grant.key), grant.lease));
-        let indeterminate = self
-            .names
-            .all_indeterminate()
-            .map(|indeterminate| (ObjectKey::Name(indeterminate.key), indeterminate.lease));
-        let joins = self
-            .groups
-            .all_indeterminate()
-            .map(|indeterminate| (ObjectKey::Group(indeterminate.key), indeterminate.lease));
-        let all = names.chain(groups).chain(indeterminate).chain(joins);
-        all.filter_map(|(key, lease)| {
-            let lease = self.leases.get(lease?).filter(|lease| lease.may_end() < self.run_end())?;
-            Some((key, lease.may_end(), lease.last_touched() + lease.ttl_ns + EXPIRY_SHOWS_NS))
-        })
-        .collect()
+    /// Returns a window for each grant, acknowledged or not, whose lease may end within the run.
+    pub fn expiries(&self) -> Vec<ExpiryWindow<'a>> {
+        let acked = self.names.all().chain(self.groups.all()).map(|grant| grant.op);
+        let indeterminate = self.names.all_indeterminate().chain(self.groups.all_indeterminate());
+        let requests = acked.chain(indeterminate.map(|request| request.call));
+
+        let mut windows = Vec::new();
+        for call in requests {
+            let op = &self.ops[call];
+            let Some(id) = op.operation.lease() else { continue };
+            let Some(lease) = self.leases.get(id) else { continue };
+
+            let from = lease.may_end();
+            if from < self.run_end() {
+                let to = lease.last_touched() + lease.ttl_ns + EXPIRY_SHOWS_NS;
+                windows.push(ExpiryWindow { key: op.key(), span: Span { from, to } });
+            }
+        }
+        windows
     }
 
     /// Returns whether writes are totally ordered, as with consensus, so that a deletion takes
@@ -185,27 +164,31 @@ impl<'a> Timeline<'a> {
     /// it began after the last write and the last heal.
     pub fn final_owners(&self, name: &str) -> Vec<FinalOwner<'_>> {
         let Some(from) = self.final_from(ObjectKey::Name(name)) else { return Vec::new() };
-        let mut last = Latest::default();
-        for op in self.last_reads(ObjectKey::Name(name), from) {
-            if let (
-                Operation::Whereis { result: Some(WhereisResult { owner, token }), .. },
-                Some(at),
-            ) = (op.operation, op.acked())
-            {
-                last.add(
-                    op.node,
-                    op.invoked,
-                    FinalOwner { owner: owner.as_deref(), token: token.as_deref(), at },
-                );
+
+        // A read just after a heal may still be stale, so keep only the evidence that began last.
+        let mut latest = BTreeMap::new();
+        let mut keep_latest = |node: Option<NodeId>, began: u64, owner| {
+            if latest.get(&node).is_none_or(|(kept_began, _)| *kept_began <= began) {
+                latest.insert(node, (began, owner));
             }
+        };
+
+        for op in self.last_reads(ObjectKey::Name(name), from) {
+            let Operation::Whereis { result: Some(found), .. } = op.operation else { continue };
+            let Some(at) = op.acked() else { continue };
+            let owner = found.owner.as_deref();
+            let token = found.token.as_deref();
+            keep_latest(op.node, op.invoked, FinalOwner { owner, token, at });
         }
+
         for seen in self.views_from(from).filter(|seen| self.in_core(seen.node)) {
             let held = seen.view.names.get(name);
-            let owner = held.map(|held| held.0.as_str());
-            let token = held.map(|held| held.1.as_str());
-            last.add(Some(seen.node), seen.from, FinalOwner { owner, token, at: seen.at });
+            let owner = held.map(|(owner, _)| owner.as_str());
+            let token = held.map(|(_, token)| token.as_str());
+            keep_latest(Some(seen.node), seen.from, FinalOwner { owner, token, at: seen.at });
         }
-        last.all()
+
+        latest.into_values().map(|(_, owner)| owner).collect()
     }
 
     /// Returns the successful reads of the key at core nodes that began at `from` or later.
@@ -220,20 +203,19 @@ impl<'a> Timeline<'a> {
         ops.filter(|op| op.node.is_none_or(|node| self.in_core(node)))
     }
 
-    /// Returns the observations that began at `from` or later.
+    /// Returns the views that began at `from` or later.
     pub fn views_from(&self, from: u64) -> impl Iterator<Item = &ObservedView<'a>> + Clone {
-        // Observations are sorted by their ends, and none ended before it began.
-        self.views[self.views.partition_point(|seen| seen.at < from)..]
-            .iter()
-            .filter(move |seen| seen.from >= from)
+        // Views are sorted by their ends, and none ended before it began.
+        let first = self.views.partition_point(|seen| seen.at < from);
+        self.views[first..].iter().filter(move |seen| seen.from >= from)
     }
 
-    /// Returns a range of `views` outside of which no observation has the name.
+    /// Returns a range of `views` outside of which no view has the name.
     pub fn showing(&self, name: &str) -> Range<usize> {
         self.showing_key(ObjectKey::Name(name))
     }
 
-    /// Returns the end of the last observation that has the name or group.
+    /// Returns the end of the last view that has the name or group.
     pub fn last_shown(&self, key: ObjectKey) -> Option<u64> {
         self.views[self.showing_key(key)].last().map(|seen| seen.at)
     }
@@ -242,6 +224,7 @@ impl<'a> Timeline<'a> {
         self.showing.get(&key).cloned().unwrap_or(0..0)
     }
 
+    /// Finds the acknowledged grant of a name with this fencing token.
     pub fn grant(&self, name: &str, token: &str) -> Option<&AckedGrant<'a>> {
         self.names.of(name).iter().find(|grant| grant.token == token)
     }
@@ -252,7 +235,8 @@ impl<'a> Timeline<'a> {
     }
 }
 
-/// Observation of one node. The view was true at some time between `from` and `at`.
+/// A view of one node. It was true at some time between `from` and `at`, when the referee requested
+/// and received it.
 #[derive(Clone, Copy, Debug)]
 pub struct ObservedView<'a> {
     pub node: NodeId,
@@ -261,7 +245,8 @@ pub struct ObservedView<'a> {
     pub view: &'a View,
 }
 
-/// Conflict records of one node at one time.
+/// The conflict records that one node had at one time. A record says that two owners were granted
+/// the same name, and which of them lost it.
 #[derive(Clone, Copy, Debug)]
 pub struct ConflictReport<'a> {
     pub node: NodeId,
@@ -269,32 +254,82 @@ pub struct ConflictReport<'a> {
     pub records: &'a [Conflict],
 }
 
-/// Returns all observations in the order in which they ended, and all reports of conflict records.
-fn views(events: &[HistoryEvent]) -> (Vec<ObservedView<'_>>, Vec<ConflictReport<'_>>) {
-    let mut begun: HashMap<u64, u64> = HashMap::new();
-    let mut seen = Vec::new();
-    let mut reports = Vec::new();
+/// Returns all views in the order in which they ended.
+fn collect_views(events: &[HistoryEvent]) -> Vec<ObservedView<'_>> {
+    let mut invocation_times: HashMap<u64, u64> = HashMap::new();
+    let mut views = Vec::new();
     for event in events {
         match (event.kind, &event.operation) {
             (EventKind::Invoke, _) if event.process == Process::Observer => {
-                begun.insert(event.index, event.time);
+                invocation_times.insert(event.index, event.time);
             }
             (EventKind::Ok, Operation::View(view)) => {
                 // Without its invocation, the view may be as old as the run.
-                let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(0);
-                seen.push(ObservedView { node: view.node, from, at: event.time, view });
-            }
-            (EventKind::Ok, Operation::Conflicts { records }) => {
-                reports.extend(event.node.map(|node| ConflictReport {
-                    node,
-                    at: event.time,
-                    records,
-                }));
+                let invoked = event.end_of.and_then(|index| invocation_times.remove(&index));
+                let from = invoked.unwrap_or(0);
+                views.push(ObservedView { node: view.node, from, at: event.time, view });
             }
             _ => {}
         }
     }
-    (seen, reports)
+    views
+}
+
+fn collect_reports(events: &[HistoryEvent]) -> Vec<ConflictReport<'_>> {
+    let mut reports = Vec::new();
+    for event in events {
+        if event.kind == EventKind::Ok
+            && let Operation::Conflicts { records } = &event.operation
+            && let Some(node) = event.node
+        {
+            reports.push(ConflictReport { node, at: event.time, records });
+        }
+    }
+    reports
+}
+
+/// Returns for each key when the last operation that may have changed it ended.
+fn last_writes<'a>(ops: &[ClientOp<'a>]) -> BTreeMap<ObjectKey<'a>, u64> {
+    let mut last_writes = BTreeMap::new();
+    for op in ops.iter().filter(|op| op.changes()) {
+        let at = op.ended.unwrap_or(op.invoked);
+        let last = last_writes.entry(op.key()).or_insert(at);
+        *last = at.max(*last);
+    }
+    last_writes
+}
+
+fn reads_by_key<'a>(ops: &[ClientOp<'a>]) -> HashMap<ObjectKey<'a>, Vec<OpIndex>> {
+    let mut reads: HashMap<ObjectKey, Vec<OpIndex>> = HashMap::new();
+    for (call, op) in ops::indexed(ops) {
+        let is_read = matches!(op.operation, Operation::Whereis { .. } | Operation::Members { .. });
+        if is_read && op.acked().is_some() {
+            reads.entry(op.key()).or_default().push(call);
+        }
+    }
+    reads
+}
+
+fn view_ranges<'a>(views: &[ObservedView<'a>]) -> HashMap<ObjectKey<'a>, Range<usize>> {
+    let mut ranges = HashMap::new();
+    for (position, seen) in views.iter().enumerate() {
+        let names = seen.view.names.keys().map(|name| ObjectKey::Name(name));
+        let groups = seen.view.groups.keys().map(|group| ObjectKey::Group(group));
+        for key in names.chain(groups) {
+            let range = ranges.entry(key).or_insert(position..position);
+            range.end = position + 1;
+        }
+    }
+    ranges
+}
+
+fn recorded_losers<'a>(reports: &[ConflictReport<'a>]) -> HashSet<(&'a str, &'a str)> {
+    let mut losers = HashSet::new();
+    for record in reports.iter().flat_map(|report| report.records) {
+        let (_, token) = &record.loser;
+        losers.insert((record.name.as_str(), token.as_str()));
+    }
+    losers
 }
 
 /// Returns the latest conflict records of every node.

@@ -1,9 +1,14 @@
-//! Determines when a lease's timers stop counting at a node, in a system without consensus
-//! (protocol A1, A2).
+//! Determines when a node must consider a lease expired, in a system without consensus (protocol
+//! A1, A2).
 //!
-//! Each node that receives a keep-alive runs its own timer. Another node stops counting that timer
-//! when it learns of its expiry, or when the timer's process has been silent for the TTL plus one
-//! second.
+//! Each node that receives a lease's creation or a keep-alive (a *restart*) runs its own *timer*
+//! for one TTL. The lease is alive at a node while any timer *counts* there. A timer stops counting
+//! when the node learns of its expiry, or when the timer's process has been *silent* (dead or cut
+//! off) for the TTL plus one second.
+//!
+//! For example, node 1 gets the last keep-alive at 10 s, with a TTL of 5 s. Its timer expires at 15
+//! s, and node 2 learns of that soon after. If node 1 is killed at 12 s instead, node 2 never hears
+//! of the expiry, and counts the timer until 18 s.
 
 use quorate_api::NodeId;
 
@@ -50,31 +55,44 @@ impl<'t> LeaseTimers<'t> {
         view: Option<&DatedView>,
         except: Option<OpIndex>,
     ) -> bool {
+        // A view says nothing about what a later incarnation of the node knows.
         let view = view.filter(|view| {
             !was_killed(self.timeline, node, Span { from: view.seen.from, to: span.to })
         });
-        let mut earlier = self
-            .restarts
-            .iter()
-            .filter(|other| other.span.from <= span.to && Some(other.call) != except);
-        earlier.all(|restart| {
-            self.knows_end(restart, node, span, view) || self.is_silent(restart, node, span)
-        })
+
+        for restart in &self.restarts {
+            if restart.span.from > span.to || Some(restart.call) == except {
+                continue;
+            }
+            if !self.knows_end(restart, node, span, view) && !self.is_silent(restart, node, span) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns the time by which an operation's timer has expired on all fully connected nodes.
     fn end(&self, restart: &Restart) -> u64 {
         let stalls = &self.timeline.stalls;
-        self.stops(restart).fold(
-            stalls.after(restart.span.to, self.ttl_ns + EXPIRY_DELAY_NS),
-            |end, (fault, felt)| match (felt.from <= end, fault.kills()) {
-                (false, _) => end,
-                (true, false) => end.max(stalls.after(felt.to, EXPIRY_DELAY_NS)),
-                (true, true) => end.max(self.silent_from(killed_by(fault).unwrap_or(felt.to))),
-            },
-        )
+        let mut end = stalls.after(restart.span.to, self.ttl_ns + EXPIRY_DELAY_NS);
+        for (fault, felt) in self.stops(restart) {
+            if felt.from > end {
+                continue;
+            }
+
+            // A killed node never announces the expiry, so its peers wait out the silence. A paused
+            // node announces it after it resumes.
+            let delayed_end = if fault.kills() {
+                self.silent_from(killed_by(fault).unwrap_or(felt.to))
+            } else {
+                stalls.after(felt.to, EXPIRY_DELAY_NS)
+            };
+            end = end.max(delayed_end);
+        }
+        end
     }
 
+    /// Returns whether the node must have learnt of the timer's expiry before the span.
     fn knows_end(
         &self,
         restart: &Restart,
@@ -84,49 +102,64 @@ impl<'t> LeaseTimers<'t> {
     ) -> bool {
         let timeline = self.timeline;
         let end = self.end(restart);
-        let heard = if restart.node == node {
+
+        // The node runs the timer itself, or its view includes a later write of the timer's
+        // process.
+        let heard_until = if restart.node == node {
             span.from
         } else {
             view.map_or(0, |view| view.includes_of(restart.node))
         };
-        let spread = Span {
-            from: span.from.saturating_sub(ns(timeline.run.bounds.confirmation)),
-            to: span.to,
-        };
-        (heard > end
-            && !was_killed(timeline, restart.node, Span { from: restart.span.from, to: span.to }))
-            || (spread.from > end && is_calm(timeline, spread))
+        let since_restart = Span { from: restart.span.from, to: span.to };
+        if heard_until > end && !was_killed(timeline, restart.node, since_restart) {
+            return true;
+        }
+
+        // Otherwise the expiry must have had time to replicate, undisturbed by faults.
+        let replication_ns = ns(timeline.run.bounds.confirmation);
+        let replication = Span { from: span.from.saturating_sub(replication_ns), to: span.to };
+        replication.from > end && is_calm(timeline, replication)
     }
 
     /// Returns whether the timer's process has been dead, or cut off from the node, for too long.
     fn is_silent(&self, restart: &Restart, node: NodeId, span: Span) -> bool {
-        let later_kills = self.stops(restart).filter(|(_, felt)| felt.from > restart.span.to);
-        let is_dead = later_kills
-            .filter_map(|(fault, _)| killed_by(fault))
-            .any(|at| self.silent_from(at) < span.from);
+        for (fault, felt) in self.stops(restart) {
+            // If the kill overlaps the operation, the next process may have received the operation.
+            if felt.from > restart.span.to
+                && let Some(killed) = killed_by(fault)
+                && self.silent_from(killed) < span.from
+            {
+                return true;
+            }
+        }
+
         let partition = self.propagation.partition_during(restart.node, node, span);
-        is_dead || partition.is_some_and(|partition| self.silent_from(partition.from) < span.from)
+        partition.is_some_and(|partition| self.silent_from(partition.from) < span.from)
     }
 
+    /// Returns the time from which a timer must not count, if its process was last heard at this
+    /// time.
     fn silent_from(&self, last_heard: u64) -> u64 {
         self.timeline.stalls.after(last_heard, self.ttl_ns + SILENCE_NS)
     }
 
     /// Returns the faults that stopped the timer's node during the operation or after it, in order.
+    /// Each comes with the period in which it may have been active.
     fn stops(&self, restart: &Restart) -> impl Iterator<Item = (&RecordedFault, Span)> {
-        let faults = self
-            .timeline
-            .faults
+        let faults = &self.timeline.faults;
+        faults
             .felt()
-            .filter(|fault| fault.stops() && fault.nodes.contains(&restart.node));
-        let faults = faults.map(|fault| (fault, fault.felt(self.timeline.run_end())));
-        faults.filter(|(_, felt)| felt.to >= restart.span.from)
+            .filter(|fault| fault.stops_node(restart.node))
+            .map(|fault| (fault, fault.felt(faults.run_end())))
+            .filter(|(_, felt)| felt.to >= restart.span.from)
     }
 }
 
 /// Returns when the fault had definitely terminated its nodes' processes. Only kills and power
 /// failures do so immediately.
 fn killed_by(fault: &RecordedFault) -> Option<u64> {
-    let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::PowerFailure);
-    kills_at_once.then_some(fault.in_force(u64::MAX)?.from)
+    match fault.action {
+        ActionName::Kill | ActionName::PowerFailure => Some(fault.in_force(u64::MAX)?.from),
+        _ => None,
+    }
 }
