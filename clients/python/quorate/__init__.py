@@ -6,11 +6,8 @@ with quorate.Client("http://127.0.0.1:7401").election("scheduler", owner="worker
 """
 
 from .aio import Stop
-from .block import LeaseBlock
 from .client import Client
-from .config import Config, ConfigWatch
-from .election import Election, Leader
-from .entry import Change, Entry, Event, Meta, Token
+from .entries import Change, Entry, Event, Meta, Token
 from .errors import (
     Error,
     HandlerStuck,
@@ -21,15 +18,18 @@ from .errors import (
     OutcomeUnknown,
     Refused,
 )
-from .group import Group, Membership
-from .handlers import Shard
-from .lease import Lease
+from .leases.block import LeaseBlock
+from .leases.lease import Lease
+from .leases.losses import end_process
 from .listing import Listing, Pages
-from .losses import end_process
-from .semaphore import Permit, Semaphore
-from .shards import Shards
-from .view import View
-from .watch import Watch
+from .recipes.config import Config, ConfigWatch
+from .recipes.election import Election, Leader
+from .recipes.group import Group, Membership
+from .recipes.semaphore import Permit, Semaphore
+from .recipes.shards.handlers import Shard
+from .recipes.shards.run import Shards
+from .watches.view import View
+from .watches.watch import Watch
 
 __all__ = [
     "Change",

@@ -14,8 +14,8 @@ import threading
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Callable, Generic, Protocol, TypeVar, cast
 
-from . import background
-from .scheduling import PerProcess, Pool, call_later, spawn
+from .runtime import background
+from .runtime.scheduling import PerProcess, Pool, call_later, spawn
 
 #: How often the event loops of all blocks are checked for being closed, in seconds.
 SWEEP_PERIOD = 1.0

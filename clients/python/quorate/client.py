@@ -10,28 +10,29 @@ import time
 from collections.abc import Iterable
 from typing import Any, Callable, TypeVar
 
-from . import aio, release
-from .access import TlsFiles, token_source
-from .attempts import Attempts
-from .block import GRACE, acquire_or_release
-from .config import Config
-from .connection import Endpoint, Health, Origin, Request, TransportError, segment
-from .election import Election
-from .endpoints import Endpoints
-from .entry import Entry, Meta, Token, copy_meta, member_path, name_path
+from . import aio
+from .entries import Entry, Meta, Token, copy_meta, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
-from .group import Group
-from .hedge import Hedge
-from .lease import DeferredLease, Lease
+from .leases import ending as release
+from .leases.block import GRACE, acquire_or_release
+from .leases.lease import DeferredLease, Lease
+from .leases.validity import now
 from .listing import Pages
+from .recipes.config import Config
+from .recipes.election import Election
+from .recipes.group import Group
+from .recipes.semaphore import Semaphore
+from .recipes.shards.run import Shards
 from .resources import Resources
-from .responses import LEASE_GONE, UNREADABLE, Reply, failure, problem
-from .scheduling import PerProcess
-from .semaphore import Semaphore
-from .shards import Shards
-from .validity import now
-from .view import View
-from .watch import Watch
+from .runtime.scheduling import PerProcess
+from .transport.access import TlsFiles, token_source
+from .transport.connection import Endpoint, Health, Origin, Request, TransportError, segment
+from .transport.endpoints import Endpoints
+from .transport.failover import Attempts
+from .transport.hedge import Hedge
+from .transport.response import LEASE_GONE, UNREADABLE, Reply, failure, problem
+from .watches.view import View
+from .watches.watch import Watch
 
 T = TypeVar("T")
 #: Maximum request timeout that a server accepts, in seconds.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .entry import Entry
+    from .entries import Entry
 
 
 class Error(Exception):

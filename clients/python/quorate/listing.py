@@ -6,9 +6,9 @@ import logging
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from .background import log
-from .connection import Health, Request, segment
-from .entry import Entry
+from .entries import Entry
+from .runtime.background import log
+from .transport.connection import Health, Request, segment
 
 if TYPE_CHECKING:
     from .client import Client

@@ -6,14 +6,14 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any
 
-from .cleanup import Cleanup
-from .keeper import Keeper
-from .scheduling import CircuitBreaker, Pool
-from .shortcut import Shortcut
+from .leases.cleanup import Cleanup
+from .leases.renewer import Keeper
+from .leases.shortcut import Shortcut
+from .runtime.scheduling import CircuitBreaker, Pool
 
 if TYPE_CHECKING:
     from .aio import Block, Closable
-    from .shards import Shards
+    from .recipes.shards.run import Shards
 
 #: Maximum number of concurrent requests of each kind.
 POOL_SIZE = 8

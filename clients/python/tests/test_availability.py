@@ -6,8 +6,8 @@ import threading
 import time
 
 import quorate
-from quorate.connection import Request
-from quorate.entry import member_path
+from quorate.transport.connection import Request
+from quorate.entries import member_path
 
 from .servers import SOON, ClusterTest, Server, start_cluster
 from .test_failover import is_silent

@@ -7,10 +7,10 @@ import unittest
 from unittest import mock
 
 import quorate
-from quorate import recovery
-from quorate.bindings import digest
-from quorate.connection import Request
-from quorate.entry import entry_path
+from quorate.leases import repair as recovery
+from quorate.leases.bindings import digest
+from quorate.transport.connection import Request
+from quorate.entries import entry_path
 
 from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, responds
 

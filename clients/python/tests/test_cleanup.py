@@ -3,7 +3,7 @@
 import threading
 
 import quorate
-from quorate.cleanup import Cleanup
+from quorate.leases.cleanup import Cleanup
 
 from .servers import SOON, ClusterTest
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from unittest import mock
 
 import quorate
-from quorate.connection import Request
+from quorate.transport.connection import Request
 
 from .servers import Server, responds
 
@@ -110,7 +110,7 @@ class FailoverTest(unittest.TestCase):
     def requests_except_probes(self):
         return [sum("/livez" not in text for text in server.requests) for server in self.servers]
 
-    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    @mock.patch("quorate.transport.probe.PROBE_TIMEOUT", 30)
     def test_after_a_timeout_a_retry_skips_the_other_silent_servers(self):
         for request in [Request("GET", "names/x"), Request("DELETE", "names/x?token=7")]:
             client = self.client(is_silent, is_silent, is_silent, GOOD, timeout=30)
@@ -120,7 +120,7 @@ class FailoverTest(unittest.TestCase):
             client.call(request, dict)
             self.assertEqual(self.requests_except_probes()[1:], [0, 0, 1])
 
-    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    @mock.patch("quorate.transport.probe.PROBE_TIMEOUT", 30)
     def test_after_a_timeout_the_next_request_skips_the_other_silent_servers(self):
         client = self.client(is_silent, is_silent, is_silent, GOOD, timeout=30)
         self.assertRaises(quorate.Error, client.register, "x", "a", timeout=0.1)
@@ -129,7 +129,7 @@ class FailoverTest(unittest.TestCase):
         self.assertEqual(self.requests_except_probes()[1:], [0, 0, 2])
         self.assertEqual(len(self.servers[3].requests), 3, "only the first write needs a probe")
 
-    @mock.patch("quorate.probes.PROBE_TIMEOUT", 30)
+    @mock.patch("quorate.transport.probe.PROBE_TIMEOUT", 30)
     def test_after_a_timeout_a_watch_skips_the_other_silent_servers(self):
         stream = responds(200, "event: progress\nid: 6-9f\ndata: {}\n\n")
         client = self.client(is_silent, is_silent, is_silent, stream, timeout=30)

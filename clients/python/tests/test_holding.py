@@ -11,15 +11,15 @@ import urllib.request
 from unittest import mock
 
 import quorate
-from quorate.connection import Request
-from quorate.validity import now
+from quorate.transport.connection import Request
+from quorate.leases.validity import now
 
 from .servers import SOON, TTL, ClusterTest
 
 #: Prints the fencing token and, once the lease is lost, the last time at which it was valid.
 HOLDER = """
 import sys, time, quorate
-from quorate.validity import now
+from quorate.leases.validity import now
 urls, name, ttl = sys.argv[1:]
 leader = quorate.Client(urls).election(name, owner="first", ttl=float(ttl)).campaign()
 print(leader.token, flush=True)

@@ -94,7 +94,7 @@ class IdiomsTest(ClusterTest):
                 self.assertEqual(self.held(), [leader.entry])
         self.assertEqual(self.held(), [])
 
-    @mock.patch("quorate.block.GRACE", 0.01)
+    @mock.patch("quorate.leases.block.GRACE", 0.01)
     def test_closing_a_client_waits_for_workers_and_ends_holders_and_candidates(self):
         started, saved = [], []
 
@@ -142,7 +142,7 @@ class IdiomsTest(ClusterTest):
 
         asyncio.run(main())
 
-    @mock.patch("quorate.block.GRACE", SOON)
+    @mock.patch("quorate.leases.block.GRACE", SOON)
     def test_a_cancelled_leader_keeps_its_name_while_its_thread_may_run(self):
         started, finish = threading.Event(), threading.Event()
 
@@ -166,7 +166,7 @@ class IdiomsTest(ClusterTest):
         self.assertEqual(len(asyncio.run(main())), 1)
         self.until("the release", lambda: not self.held())
 
-    @mock.patch("quorate.block.GRACE", SOON)
+    @mock.patch("quorate.leases.block.GRACE", SOON)
     def test_a_lost_name_is_not_released_while_the_bodys_thread_may_run(self):
         finish = threading.Event()
 

@@ -6,7 +6,7 @@ import threading
 from unittest import mock
 
 import quorate
-from quorate.connection import Request
+from quorate.transport.connection import Request
 
 from .servers import SOON, TTL, ClusterTest
 

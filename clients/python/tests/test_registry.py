@@ -7,7 +7,7 @@ import time
 import urllib.request
 
 import quorate
-from quorate.connection import Request
+from quorate.transport.connection import Request
 
 from .servers import SOON, ClusterTest, Proxy, start_cluster
 

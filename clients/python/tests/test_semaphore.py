@@ -4,7 +4,7 @@ import asyncio
 from unittest import mock
 
 import quorate
-from quorate import admission
+from quorate.recipes import admission
 
 from .servers import SOON, TTL, ClusterTest, in_thread
 
@@ -39,7 +39,7 @@ class SemaphoreTest(ClusterTest):
             permit.close()
             permit = self.closing(waiters.pop(0).result(SOON))
 
-    @mock.patch("quorate.semaphore.EXTRA_WAITERS", 0)
+    @mock.patch("quorate.recipes.semaphore.EXTRA_WAITERS", 0)
     def test_surplus_waiters_wait_locally_in_order_and_leave_nothing_behind(self):
         client, served = self.client(), []
 
@@ -75,7 +75,7 @@ class SemaphoreTest(ClusterTest):
         proxy = self.proxies()[0]
         proxy.freeze()
         semaphore = self.client(urls=[proxy.url]).semaphore(self.name, 1)
-        with mock.patch("quorate.semaphore.log") as log:
+        with mock.patch("quorate.recipes.semaphore.log") as log:
             self.assertRaises(TimeoutError, semaphore.acquire, 0.1)
         log.assert_not_called()
 

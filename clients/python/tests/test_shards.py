@@ -5,8 +5,8 @@ import threading
 from unittest import mock
 
 import quorate
-from quorate.connection import Request
-from quorate.entry import entry_path
+from quorate.transport.connection import Request
+from quorate.entries import entry_path
 
 from .servers import SOON, TTL, ClusterTest, in_thread
 
@@ -173,7 +173,7 @@ class ShardsTest(ClusterTest):
         self.assertRaises(ValueError, self.client("ap").shards, self.name, 2)
         self.assertEqual([shard.valid for shard in self.started], [True, True])
 
-    @mock.patch("quorate.handlers.STUCK_MIN", SOON)
+    @mock.patch("quorate.recipes.shards.handlers.STUCK_MIN", SOON)
     def test_cancelled_handlers_clean_up_before_their_shards_are_released(self):
         client, cleaned = self.client(), []
 

@@ -4,7 +4,7 @@ import math
 import unittest
 
 from quorate import Entry
-from quorate.shares import Failures, decide, member_meta
+from quorate.recipes.shards.shares import Failures, decide, member_meta
 
 
 def entry(meta, token=0, name="", member=""):

@@ -6,15 +6,19 @@ import threading
 from pathlib import Path
 
 import quorate
-from quorate import admission, background
+from quorate.recipes import admission
+from quorate.runtime import background
 
 from .servers import SOON, ClusterTest
 
 #: Longer than any test waits, so that a leaked lock cannot expire.
 LONG_TTL = 600
 #: The code that holds leases. An exception inside a request looks the same to it wherever it began.
-MODULES = "aio admission block election group interruptions keeper lease release semaphore view"
-FILES = {str(Path(quorate.__file__).with_name(f"{name}.py")) for name in MODULES.split()}
+MODULES = """
+    aio runtime/interruptions leases/block leases/ending leases/lease leases/renewer watches/view
+    recipes/admission recipes/election recipes/group recipes/semaphore
+"""
+FILES = {str(Path(quorate.__file__).parent / f"{name}.py") for name in MODULES.split()}
 CONTEXT_MANAGERS = {threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__}
 
 

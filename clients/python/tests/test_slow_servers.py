@@ -8,7 +8,7 @@ from typing import Callable
 from unittest import mock
 
 import quorate
-from quorate.connection import Request
+from quorate.transport.connection import Request
 
 from .servers import Server, WaitingTest, in_thread, responds
 from .test_failover import ENTRY, hangs_up, is_silent
@@ -94,6 +94,6 @@ class SlowServersTest(WaitingTest):
         self.assertLess(second.rank, first.rank)
 
     def test_a_read_from_the_only_server_needs_no_thread(self) -> None:
-        with mock.patch("quorate.hedge.background") as background:
+        with mock.patch("quorate.transport.hedge.background") as background:
             self.client(GOOD).whereis("x")
         background.start.assert_not_called()

@@ -5,10 +5,10 @@ import threading
 import time
 
 import quorate
-from quorate import release
-from quorate.connection import Request
-from quorate.election import RETURN_MAX
-from quorate.entry import member_path, name_path
+from quorate.leases import ending as release
+from quorate.transport.connection import Request
+from quorate.recipes.election import RETURN_MAX
+from quorate.entries import member_path, name_path
 
 from .servers import SOON, ClusterTest, Server, start_cluster
 from .test_failover import is_silent

@@ -3,7 +3,7 @@
 import random
 import unittest
 
-from quorate.validity import Validity
+from quorate.leases.validity import Validity
 
 
 class ValidityTest(unittest.TestCase):

@@ -1,0 +1,141 @@
+"""Registry entries, changes and watch events."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Union
+
+from .transport.connection import encode, segment
+
+#: A fencing token, which identifies one grant: an increasing integer in `cp`, and an opaque string
+#: in `ap`.
+Token = Union[int, str]
+#: Metadata: a JSON object that is stored with an entry.
+Meta = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A `name` with its `owner`, or a `group` with one `member`. The unused pair is empty."""
+
+    name: str
+    owner: str
+    group: str
+    member: str
+    meta: Meta = field(hash=False)
+    lease: str | None
+    token: Token
+    #: When it was registered or joined, in UTC.
+    since: str
+    #: An opaque version for `if_match`. Unlike the fencing token, it changes with the metadata.
+    revision: str = ""
+
+    @classmethod
+    def read(cls, body: Mapping[str, Any]) -> Entry:
+        """Parses an entry from its JSON form in the HTTP API."""
+        return cls(
+            name=body.get("name", ""),
+            owner=body.get("owner", ""),
+            group=body.get("group", ""),
+            member=body.get("member", ""),
+            meta=body["meta"],
+            lease=body["lease"],
+            token=read_token(body["token"]),
+            since=body["registered_at"] if "name" in body else body["joined_at"],
+            revision=body.get("revision", ""),
+        )
+
+    def __repr__(self) -> str:
+        key, holder = (self.name, self.owner) if self.name else (self.group, self.member)
+        return f"<Entry {key!r}: {holder!r}, token {self.token}>"
+
+
+@dataclass(frozen=True)
+class Change:
+    """One change: `registered`, `updated`, `ended`, `joined`, `left` and so on."""
+
+    kind: str
+    #: The entry after the change, or just before its deletion. None for a lease or a conflict.
+    entry: Entry | None
+    #: The complete JSON of the change, with fencing tokens converted as in `Entry`.
+    data: Mapping[str, Any] = field(hash=False, repr=False)
+
+    @classmethod
+    def read(cls, body: Mapping[str, Any]) -> Change:
+        """Parses a change from its JSON form in the HTTP API."""
+        entry = body.get("entry")
+        data = dict(body)
+        for key, part in body.items():
+            if isinstance(part, dict) and "token" in part:
+                data[key] = {**part, "token": read_token(part["token"])}
+        return cls(body["kind"], entry and Entry.read(entry), data)
+
+
+@dataclass(frozen=True)
+class Event:
+    """One event of a watch.
+
+    `kind` is one of:
+
+    - `state`: `entries` is one page of the current state.
+    - `synced`: the state is complete.
+    - `change`: `changes` has the changes of one revision.
+    - `progress`: the watch is up to date.
+    - `stalled`: changes may arrive late, because the server cannot currently provide them.
+    - `resync`: changes were missed.
+    - `sure`, in `ap`: from now on, the server lists all live entries.
+    - `unsure`, in `ap`: the server may be missing live entries.
+    """
+
+    kind: str
+    entries: tuple[Entry, ...] = ()
+    changes: tuple[Change, ...] = ()
+
+
+def copy_meta(meta: Meta | None) -> Meta:
+    """Returns a deep copy that the caller cannot change. Raises `TypeError` unless it is JSON, and
+    `ValueError` if two keys, such as 1 and "1", become the same string."""
+    copy: Meta = json.loads(encode(dict(meta or {})), object_pairs_hook=_reject_duplicates)
+    return copy
+
+
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = {}
+    for key, value in pairs:
+        if key in result:
+            raise ValueError(f"two keys both become {key!r} in JSON: use only strings as keys")
+        result[key] = value
+    return result
+
+
+def check_recipe_name(name: str) -> None:
+    """Rejects the invalid names that a server would accept once a recipe has added its suffix."""
+    if name in ("", ".", ".."):
+        raise ValueError(f"{name!r} is not a valid name: choose one that is not empty, '.' or '..'")
+
+
+def entry_path(entry: Entry) -> str:
+    return name_path(entry.name) if entry.name else member_path(entry.group, entry.member)
+
+
+def name_path(name: str) -> str:
+    return f"names/{segment(name)}"
+
+
+def member_path(group: str, member: str) -> str:
+    return f"groups/{segment(group)}/members/{segment(member)}"
+
+
+def is_older(token: Token, than: Token) -> bool:
+    """Compares two fencing tokens of one mode. In `ap` they are dot-separated hexadecimal numbers,
+    starting with a timestamp.
+    """
+    first, second = ([int(part, 16) for part in str(one).split(".")] for one in (token, than))
+    return first < second
+
+
+def read_token(text: str) -> Token:
+    """Parses a fencing token. In `cp` it becomes an integer, because "10" sorts before "9"."""
+    return int(text) if text.isdecimal() else text

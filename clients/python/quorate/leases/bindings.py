@@ -1,0 +1,139 @@
+"""The client's record of the entries that are bound to a lease."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ..entries import Entry, Token, entry_path
+from ..errors import LeaseLost
+from .cleanup import Orphan
+from .losses import entry_lost
+
+#: Maximum number of loss reasons that a lease remembers. Older losses get a generic reason.
+LOSSES_MAX = 1000
+
+
+@dataclass(eq=False)
+class Binding:
+    """A name or a membership that was bound to a lease, and not released."""
+
+    path: str
+    #: The body of the request that binds it again, without the lease.
+    body: Mapping[str, Any]
+    #: The last entry that a server showed for it.
+    entry: Entry
+    #: The fencing token that keep-alives check. None while the entry is missing or a twin has it.
+    token: Token | None = None
+    #: The revision of the last acknowledged write. None while `token` is None.
+    revision: str | None = None
+    #: All fencing tokens of this binding, with their leases. The user may know only the first.
+    tokens: dict[Token, str] = field(default_factory=dict)
+    #: True if the whole lease is lost together with this entry.
+    is_required: bool = False
+    #: True if the registry may have other metadata than `body`.
+    is_outdated: bool = False
+    #: The thread that bound the entry first.
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+
+    @property
+    def is_pending(self) -> bool:
+        """True if the entry has to be written to the registry again."""
+        return self.token is None or self.is_outdated
+
+    @property
+    def is_missing_name(self) -> bool:
+        return self.token is None and bool(self.entry.name)
+
+
+class Bindings:
+    """The bindings of one lease, by path. The lease's lock guards them.
+
+    `digest` always covers the bindings' current fencing tokens, and `meta_digest` their revisions.
+    Both are computed as in a keep-alive response, so that they can be compared with it.
+    """
+
+    def __init__(self) -> None:
+        self.by_path: dict[str, Binding] = {}
+        self.digest = 0
+        self.meta_digest = 0
+        #: The server's and the client's `meta_digest` at the last check that found no difference.
+        self.checked_meta = (0, 0)
+        #: The paths of the application's writes that are in flight.
+        self.writing: list[str] = []
+        #: Abandoned grants that could not be deleted yet, with their paths.
+        self.orphans: dict[Orphan, str] = {}
+        self._losses: dict[Token, LeaseLost] = {}
+
+    def find(self, path: str, token: Token) -> Binding | None:
+        """Returns the binding that has or had this fencing token, unless it is released or lost."""
+        binding = self.by_path.get(path)
+        return binding if binding and str(token) in map(str, binding.tokens) else None
+
+    def loss(self, entry: Entry) -> LeaseLost | None:
+        """Returns why an entry is permanently gone, or None if it is still bound."""
+        if self.find(entry_path(entry), entry.token):
+            return None
+        return self._losses.get(entry.token) or entry_lost(entry, "is not held by this lease")
+
+    def lose(self, binding: Binding, reason: LeaseLost) -> None:
+        """Removes a binding, and remembers the reason for `loss`."""
+        self.remove(binding)
+        self._losses.update(dict.fromkeys(binding.tokens, reason))
+        while len(self._losses) > LOSSES_MAX:
+            del self._losses[next(iter(self._losses))]
+
+    def has(self, binding: Binding) -> bool:
+        """Returns false if the binding was released or lost."""
+        return self.by_path.get(binding.path) is binding
+
+    def set_grant(self, binding: Binding, written: Entry | None) -> None:
+        """Records an acknowledged write of a live binding, or that its entry is missing."""
+        self._toggle_in_digests(binding)
+        binding.entry = written or binding.entry
+        binding.token = written.token if written else None
+        binding.revision = written.revision if written else None
+        self._toggle_in_digests(binding)
+
+    def _toggle_in_digests(self, binding: Binding) -> None:
+        self.digest ^= digest(binding.token)
+        self.meta_digest ^= digest(binding.revision)
+
+    def remove(self, binding: Binding) -> None:
+        """Removes a binding and updates the digests. `binding.token` is left unchanged."""
+        self._toggle_in_digests(binding)
+        del self.by_path[binding.path]
+
+    def copy(self) -> list[Binding]:
+        """Returns copies of all bindings, to be read without the lock."""
+        return [replace(one, tokens=dict(one.tokens)) for one in self.by_path.values()]
+
+    def by_token(self) -> dict[str, Binding]:
+        """Returns the bindings that have a fencing token, keyed by its string form."""
+        return {str(one.token): one for one in self.by_path.values() if one.token is not None}
+
+    def is_meta_confirmed_by(self, shown: int | None) -> bool:
+        """Returns true if the `meta_digest` of a keep-alive needs no check."""
+        return shown in (None, self.meta_digest) or (shown, self.meta_digest) == self.checked_meta
+
+    def is_settled(self) -> bool:
+        """Returns true if no entry has to be written."""
+        # This runs for each keep-alive, and a loop is several times faster than `any`.
+        for binding in self.by_path.values():
+            if binding.is_pending:
+                return False
+        return True
+
+    def absent(self) -> list[Binding]:
+        """Returns the bindings whose entry is missing or has outdated metadata."""
+        return [one for one in self.by_path.values() if one.is_pending]
+
+
+def digest(token: Token | None) -> int:
+    """Returns the first 8 bytes of the SHA-256 of a fencing token or a revision."""
+    if token is None:
+        return 0
+    return int.from_bytes(hashlib.sha256(str(token).encode()).digest()[:8], "big")

@@ -1,0 +1,154 @@
+"""Shared configuration: a JSON object in the metadata of a name that has no lease."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import random
+import time
+from collections.abc import AsyncIterator, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable
+
+from .. import aio
+from ..entries import Entry, Meta
+from ..errors import Error, Incompatible, NotApplied
+from ..runtime.background import log
+from ..watches.view import View
+
+if TYPE_CHECKING:
+    from ..client import Client
+
+#: The first and the longest backoff between two attempts of an update, in seconds.
+BACKOFF_MIN = 0.01
+BACKOFF_MAX = 0.25
+
+
+class Config:
+    """A value that many processes read, update and watch. It is thread-safe."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self.name = name
+        self._client = client
+
+    def __repr__(self) -> str:
+        return f"<Config {self.name!r}>"
+
+    def get(self) -> Meta | None:
+        """Reads the value from the registry. Returns None if there is no value."""
+        entry = self._client.whereis(self.name)
+        return entry.meta if entry else None
+
+    def update(
+        self,
+        change: Callable[[dict[str, Any]], Meta],
+        *,
+        default: Meta | None = None,
+        timeout: float = 10.0,
+    ) -> Meta:
+        """Atomically replaces the value with `change(value)`, and returns the new value.
+
+        If there is no value, `change` gets `default` or an empty dictionary. It is called again
+        after each conflict, but at most one of its results is written. Raises `NotApplied` after
+        `timeout` seconds, and `OutcomeUnknown` if the write may have been applied.
+        """
+        if self._client.mode != "cp":
+            raise ValueError("compare-and-set is not atomic in 'ap': use a client with mode='cp'")
+        deadline = time.monotonic() + timeout
+        backoff = BACKOFF_MIN
+        while True:
+            try:
+                entry = self._read(deadline)
+            except Error as error:
+                self._back_off_or_raise(error, backoff, deadline)
+            else:
+                value = change(copy.deepcopy(dict(entry.meta if entry else default or {})))
+                try:
+                    return self._write(entry, value, deadline).meta
+                except Error as error:
+                    self._back_off_or_raise(error, backoff, deadline)
+            backoff = min(2 * backoff, BACKOFF_MAX)
+
+    def watch(self) -> ConfigWatch:
+        """Returns a local copy of the value that stays current."""
+        return ConfigWatch(self._client.view(names=[self.name]))
+
+    def _read(self, deadline: float) -> Entry | None:
+        entry = self._client.whereis(self.name, timeout=deadline - time.monotonic())
+        if entry and entry.lease:
+            title = f"{entry.owner!r} holds the name {self.name!r} with a lease."
+            raise Incompatible("name_leased", title, "Use another name for the configuration.")
+        return entry
+
+    def _write(self, entry: Entry | None, value: Meta, deadline: float) -> Entry:
+        if not isinstance(value, Mapping):
+            raise TypeError(f"the function must return the new dictionary, not {type(value)}")
+        if time.monotonic() >= deadline:
+            raise NotApplied("timed_out", "No time was left for the write.", retryable=True)
+        return self._client.register(
+            self.name,
+            entry.owner if entry else "config",
+            meta=value,
+            if_match=entry.revision if entry else None,
+            if_absent=not entry,
+            timeout=deadline - time.monotonic(),
+        )
+
+    def _back_off_or_raise(self, error: Error, backoff: float, deadline: float) -> None:
+        is_conflict = error.code in ("revision_stale", "name_exists")
+        # After an unknown outcome, another attempt could apply the function to its own result.
+        if error.outcome == "unknown" or not (is_conflict or self._client.is_transient(error)):
+            raise error
+        if time.monotonic() + backoff >= deadline:
+            title = f"{self!r} was not updated in time. Try again, or raise the timeout."
+            raise NotApplied("timed_out", title, str(error), retryable=True) from error
+        if not is_conflict:
+            log(logging.WARNING, f"{self!r} is retrying an update: {error}")
+        time.sleep(random.uniform(0, backoff))
+
+
+class ConfigWatch:
+    """A local copy of a value. `for` and `async for` yield the value now and after changes."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+
+    @property
+    def value(self) -> Meta | None:
+        """The newest value, or None if there is no value. Only the first read waits."""
+        return _value(self._view.entries)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Waits for the first value, and in later calls for a change since the previous call.
+        Returns false after `timeout` seconds, or if the watch is closed."""
+        return self._view.next(timeout) is not None
+
+    def close(self) -> None:
+        """Stops watching, and wakes up any thread that waits for a change."""
+        self._view.close()
+
+    def __iter__(self) -> Iterator[Meta | None]:
+        return map(_value, self._view)
+
+    def __aiter__(self) -> AsyncIterator[Meta | None]:
+        lists = self._view.__aiter__()
+
+        async def read() -> Meta | None:
+            return _value(await lists.__anext__())
+
+        return aio.Reader(read)
+
+    def __enter__(self) -> ConfigWatch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> ConfigWatch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+def _value(entries: list[Entry]) -> Meta | None:
+    return entries[0].meta if entries else None

@@ -1,0 +1,313 @@
+"""A fair semaphore: the members of a group, in the order of their fencing tokens."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import random
+import secrets
+import threading
+import time
+from typing import TYPE_CHECKING, Callable
+
+from ..aio import Block, Signal, Stop
+from ..entries import Entry, check_recipe_name
+from ..errors import Error, Incompatible, LeaseLost
+from ..leases.block import LeaseBlock, acquire_or_release
+from ..leases.lease import Lease
+from ..leases.losses import entry_lost
+from ..runtime.background import log
+from ..runtime.scheduling import PerProcess
+from ..watches.view import Replica, View
+from .admission import Slot
+
+if TYPE_CHECKING:
+    from ..client import Client
+
+#: How often a waiter checks its lease and retries a failed request, in seconds.
+RETRY_PERIOD = 0.25
+#: A waiter logs the reason after it has waited for this many seconds.
+SILENT_MAX = 1.0
+#: Maximum time that a failed acquisition spends on leaving the queue, in seconds.
+LEAVE_TIMEOUT = 1.0
+#: A client has at most `limit` plus this many waiters in the shared queue. Each of them examines
+#: the whole queue after each change, so their cost is quadratic.
+EXTRA_WAITERS = 16
+
+NO_SLOT = "earlier waiters of this client are still in the queue"
+NOT_JOINED = "the waiter has not joined the queue yet"
+SMALLER_LIMIT = "an earlier holder or waiter has a smaller limit"
+
+
+class Permit(Lease):
+    """The lease of one holder of a semaphore. `close` releases the permit."""
+
+    #: The fencing token. With a limit above 1, several holders' tokens are valid at the same time.
+    token: int
+
+
+class Semaphore:
+    """A semaphore that serves waiters in order. Threads, tasks and processes may share it."""
+
+    def __init__(self, client: Client, name: str, limit: int, owner: str, ttl: float) -> None:
+        if client.mode != "cp":
+            raise ValueError("a semaphore is not safe in 'ap': use a client with mode='cp'")
+        if type(limit) is not int or limit < 1:
+            raise ValueError(f"limit must be an integer of at least 1, not {limit!r}")
+        check_recipe_name(name)
+        self.name = name
+        self.limit = limit
+        self.owner = owner
+        self.ttl = ttl
+        self._client = client
+
+    def __repr__(self) -> str:
+        return f"<Semaphore {self.name!r}, limit {self.limit}>"
+
+    def acquire(self, timeout: float | None = None) -> Permit:
+        """Waits for a permit. Raises `TimeoutError` after `timeout` seconds, where 0 means one
+        attempt, and `Incompatible` if the name is in use as a plain lock."""
+        return acquire_or_release(lambda stop: _Waiter(self, stop, timeout).acquire(), Stop())
+
+    def permit(
+        self, timeout: float | None = None, *, on_lost: Callable[[LeaseLost], object] | None = None
+    ) -> LeaseBlock[Permit]:
+        """Acquires a permit like `acquire`, and holds it for one `with` or `async with` block."""
+        return _PermitBlock(self, timeout, on_lost)
+
+
+class _PermitBlock(LeaseBlock[Permit]):
+    def __init__(
+        self,
+        semaphore: Semaphore,
+        timeout: float | None,
+        on_lost: Callable[[LeaseLost], object] | None,
+    ) -> None:
+        super().__init__(lambda stop: _Waiter(semaphore, stop, timeout).acquire(), on_lost)
+        self._semaphore = semaphore
+        self._timeout = timeout
+
+    async def _start_acquiring(self, block: Block[Permit]) -> None:
+        await _Waiter(self._semaphore, block.stop, self._timeout).start(block)
+
+
+class _SharedViews:
+    """One view for all permits of a client's semaphore, so that a permit needs no thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._views: dict[object, tuple[View, set[Permit]]] = {}
+
+    def open(self, semaphore: Semaphore, permit: Permit) -> Replica:
+        """Returns a replica that stays open until the permit is lost or closed."""
+        key = (semaphore._client, semaphore.name, semaphore.ttl)
+        with self._lock:
+            shared = self._views.get(key)
+            if not shared or shared[0]._replica().error:
+                wanted = [("name", semaphore.name), ("group", f"{semaphore.name}/waiters")]
+                shared = View(semaphore._client, wanted, grace=semaphore.ttl), set()
+                self._views[key] = shared
+            view, users = shared
+            users.add(permit)
+
+        def leave(_: LeaseLost) -> None:
+            with self._lock:
+                users.remove(permit)
+                if users:
+                    return
+                if self._views.get(key) is shared:
+                    del self._views[key]
+            view.close()
+
+        permit._listen(leave)
+        return view._replica()
+
+
+_views = PerProcess(_SharedViews)
+
+
+class _Waiter:
+    """One acquisition.
+
+    A view that contains the waiter's own join also contains every earlier member that is still
+    alive, and later members get greater tokens. So a stale view can only delay a permit.
+    """
+
+    def __init__(self, semaphore: Semaphore, stop: Stop, timeout: float | None) -> None:
+        client = self._client = semaphore._client
+        self._pool = client._resources.get().acquisitions
+        self._slot = Slot((client, semaphore.name), semaphore.limit + EXTRA_WAITERS)
+        self._semaphore = semaphore
+        self._stop = stop
+        self._began = time.monotonic()
+        self._is_one_attempt = timeout is not None and timeout <= 0
+        timeout = client.timeout if self._is_one_attempt else timeout
+        self._deadline = self._began + (math.inf if timeout is None else timeout)
+        self._logged = ""
+        self._has_logged_limit = False
+
+    def acquire(self) -> Permit:
+        with contextlib.closing(self._stop.closes(self._slot)):
+            self._slot.enter()
+            self._wait_for_slot()
+            return self._queue_with_retries()
+
+    async def start(self, block: Block[Permit]) -> None:
+        """Waits for a slot without a thread, and then lets the block acquire the permit."""
+        started = Signal()
+
+        def acquire(_: Stop) -> Permit:
+            started.set()
+            with contextlib.closing(self._slot):
+                return self._queue_with_retries()
+
+        self._stop.closes(self._slot).enter()
+        while not self._slot.admitted.is_set():
+            self._check_deadline(NO_SLOT)
+            await self._slot.admitted.wait_async(min(self._time_left(), threading.TIMEOUT_MAX))
+
+        block.start(acquire, self._pool)
+        while not await started.wait_async(min(self._time_left(), threading.TIMEOUT_MAX)):
+            self._check_deadline(NOT_JOINED)
+
+    def _wait_for_slot(self) -> None:
+        """Waits without logging, because the waiters that have a slot log the reason."""
+        # Thousands of polling threads would starve the others. Only the main thread has to poll,
+        # or it would miss a signal that was delivered to another thread.
+        is_main = threading.current_thread() is threading.main_thread()
+        period = RETRY_PERIOD if is_main else threading.TIMEOUT_MAX
+        while not self._slot.admitted.is_set():
+            self._check_deadline(NO_SLOT)
+            self._slot.admitted.wait(min(period, self._time_left()))
+
+    def _queue_with_retries(self) -> Permit:
+        self._check_deadline(NOT_JOINED, has_tried=False)
+        while True:
+            try:
+                return self._queue()
+            except Error as error:
+                self._client._check_open()
+                if not self._client.is_transient(error):
+                    raise
+                self._pool.detach()
+                if not self._is_one_attempt:
+                    self._stop.wait(min(RETRY_PERIOD * random.uniform(0.5, 1), self._time_left()))
+                self._check_deadline(str(error))
+                self._log(f"queues again: {error}")
+
+    def _queue(self) -> Permit:
+        """Joins the back of the queue with a new lease, and waits for its turn."""
+        semaphore = self._semaphore
+        group = f"{semaphore.name}/waiters"
+        member = f"{semaphore.owner}/{secrets.token_hex(8)}"
+        permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
+        try:
+            view = _views.get().open(semaphore, permit)
+            meta = {"limit": semaphore.limit}
+            own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
+            self._wait_for_turn(permit, own, view)
+            self._monitor(permit, own, view)
+            permit.check()
+        except BaseException:
+            permit.close(min(self._time_left(), LEAVE_TIMEOUT))
+            self._stop.lease = None
+            raise
+        return permit
+
+    def _wait_for_turn(self, permit: Permit, own: Entry, view: Replica) -> None:
+        entries: list[Entry] = []
+        while True:
+            newest = view.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
+            entries = entries if newest is None else newest
+            self._client._check_open()
+            permit.check()
+            is_listed = _is_listed(own, entries)
+            reason: str | None = "the registry has not listed this waiter yet"
+            if is_listed:
+                reason = self._take_turn(permit, own, entries)
+            if not reason:
+                return
+            self._check_deadline(reason, has_tried=is_listed)
+            if is_listed or newest is None:
+                self._pool.detach()
+            is_repeated = reason == SMALLER_LIMIT and self._has_logged_limit
+            if time.monotonic() - self._began >= SILENT_MAX and not is_repeated:
+                self._has_logged_limit |= reason == SMALLER_LIMIT
+                self._log(f"is waiting: {reason}")
+
+    def _take_turn(self, permit: Permit, own: Entry, entries: list[Entry]) -> str | None:
+        """Gives the permit its fencing token, or returns the reason why the waiter has to wait."""
+        name, limit = self._semaphore.name, self._semaphore.limit
+        lock = next((entry for entry in entries if entry.name), None)
+        earlier = [entry for entry in entries if entry.group and int(entry.token) < int(own.token)]
+        smallest = min([limit, *map(_limit, earlier)])
+
+        # A holder with a limit of 1 has the name too, and marks it.
+        if lock and limit > 1 and lock.meta.get("limit") != 1:
+            raise Incompatible("name_taken", _used_as_lock(lock))
+        if len(earlier) >= limit:
+            return "all permits are taken"
+        if len(earlier) >= smallest:
+            return SMALLER_LIMIT
+        # The waiter's own lease has the name if the response to an earlier attempt was lost.
+        if lock and lock.lease != permit.id:
+            return f"{lock.owner!r} has the name"
+        if limit > 1:
+            permit.token = int(own.token)
+            return None
+
+        try:
+            lock = permit.register(
+                name, own.member, meta={"limit": 1}, required=True, timeout=self._time_left()
+            )
+        except Error as error:
+            if not error.current and not error.retryable:
+                raise
+            return str(error)
+        permit.token = int(lock.token)
+        return None
+
+    def _monitor(self, permit: Permit, own: Entry, view: Replica) -> None:
+        """Checks the permit after each change of the view, for as long as it is held."""
+
+        def check() -> None:
+            error = view.error
+            listed = view.find(group=own.group, member=own.member)
+            lock = view.find(name=self._semaphore.name)
+            if isinstance(error, Error):
+                permit.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
+            elif not listed or listed.token != own.token:
+                permit.abandon(entry_lost(own, "was removed"))
+            elif lock and self._semaphore.limit > 1:
+                permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
+
+        view.listeners.add(check)
+        permit._listen(lambda _: view.listeners.discard(check))
+        check()
+
+    def _time_left(self) -> float:
+        return max(self._deadline - time.monotonic(), 0.0)
+
+    def _check_deadline(self, reason: str, has_tried: bool = True) -> None:
+        if self._stop.wait() or not self._time_left() or (self._is_one_attempt and has_tried):
+            raise TimeoutError(f"{self._semaphore!r} granted no permit in time: {reason}")
+
+    def _log(self, text: str) -> None:
+        if text != self._logged:
+            self._logged = text
+            log(logging.WARNING, f"{self._semaphore!r} {text}")
+
+
+def _limit(member: Entry) -> int:
+    """Returns a member's limit. An invalid limit counts as 1, which is always safe."""
+    limit = member.meta.get("limit")
+    return limit if type(limit) is int and limit >= 1 else 1
+
+
+def _is_listed(own: Entry, entries: list[Entry]) -> bool:
+    return any(entry.member == own.member and entry.token == own.token for entry in entries)
+
+
+def _used_as_lock(lock: Entry) -> str:
+    return f"{lock.owner!r} holds {lock.name!r} as a plain lock. Give the semaphore another name."

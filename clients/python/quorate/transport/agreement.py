@@ -1,0 +1,64 @@
+"""Decides when a rejection that depends on one server's configuration is final (protocol H9)."""
+
+from __future__ import annotations
+
+import time
+
+from ..errors import Error
+from .connection import Endpoint, Request
+from .endpoints import Endpoints
+from .response import LOCAL_REJECTIONS, cause_rank
+
+#: How long a server has to show that it is alive after another server has rejected the client, in
+#: seconds. A silent server must not hold back the error for a wrong access token.
+CONFIRM_TIMEOUT = 2.0
+
+
+class Agreement:
+    """The latest error of each server since the first local rejection.
+
+    Earlier errors do not count: a server whose connection has just broken may be the only one that
+    accepts the client.
+    """
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self._endpoints = endpoints
+        self._errors: dict[Endpoint, Error] = {}
+
+    def record(self, endpoint: Endpoint, error: Error) -> None:
+        self._errors[endpoint] = error
+        if not self._rejecting():
+            self._errors.clear()
+
+    def is_pending(self) -> bool:
+        """Returns true if a server has rejected the client, so that the others are being asked."""
+        return bool(self._errors)
+
+    def _rejecting(self) -> list[Endpoint]:
+        return [at for at, error in self._errors.items() if error.code in LOCAL_REJECTIONS]
+
+    def probe(self, endpoint: Endpoint, deadline: float) -> None:
+        """Raises `TransportError` if a server has rejected the client, and this one is silent. A
+        write would otherwise wait for it, and get an unknown outcome.
+        """
+        if self.is_pending():
+            share = self._endpoints.attempt_deadline(deadline)
+            limit = min(share, time.monotonic() + CONFIRM_TIMEOUT)
+            endpoint.send(Request("GET", ""), "/livez", limit, limit)
+
+    def unanimous(self) -> Error | None:
+        """Returns the rejection if every server has been asked, and all that responded agree."""
+        if not all(endpoint in self._errors for endpoint in self._endpoints.known()):
+            return None
+        # Any other response of the cluster outranks a local rejection.
+        ranked = sorted(self._errors.values(), key=cause_rank, reverse=True)
+        if ranked[0].code not in LOCAL_REJECTIONS:
+            return None
+        ranked[0].others = tuple(ranked[1:])
+        return ranked[0]
+
+    def accept(self) -> None:
+        """Leaves the servers that have rejected the client, because another one has accepted it."""
+        for endpoint in self._rejecting():
+            self._endpoints.mark_failed(endpoint)
+        self._errors.clear()
