@@ -3,6 +3,18 @@
 with quorate.Client("http://127.0.0.1:7401").election("scheduler", owner="worker-1") as leader:
     while leader.valid:
         work(leader.token)
+
+Applications need only the names that this module exports. Inside the package, each of these layers
+imports only the ones below it:
+
+- `client`: the entry point.
+- `recipes`: elections, groups, semaphores, shards and shared configuration.
+- `leases` and `watches`: holding entries, and following their changes.
+- `listing`: lists of entries, read page by page.
+- `session`: the client as the layers above see it.
+- `transport` and `aio`: requests with failover, and support for asyncio.
+- `runtime`: threads, timers and signals.
+- `errors`, `entries` and `encoding`: plain values.
 """
 
 from .aio import Stop
@@ -27,7 +39,7 @@ from .recipes.election import Election, Leader
 from .recipes.group import Group, Membership
 from .recipes.semaphore import Permit, Semaphore
 from .recipes.shards.handlers import Shard
-from .recipes.shards.run import Shards
+from .recipes.shards.shards import Shards
 from .watches.view import View
 from .watches.watch import Watch
 

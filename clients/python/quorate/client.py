@@ -1,49 +1,41 @@
-"""The client, which sends requests to a cluster and fails over between its servers."""
+"""`Client`, the entry point for applications.
+
+Its methods only send a single request, or create an object of the layers below. The base classes
+do the rest: `Transport` fails over between servers, and `Session` stores what those objects share.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import math
 import socket
-import time
 from collections.abc import Iterable
-from typing import Any, Callable, TypeVar
+from typing import Callable
 
 from . import aio
-from .entries import Entry, Meta, Token, copy_meta, member_path, name_path
-from .errors import Error, LeaseLost, NoAnswer, Refused
-from .leases import ending as release
-from .leases.block import GRACE, acquire_or_release
+from .encoding import segment
+from .entries import Entry, Meta, Token, member_path, name_path
+from .errors import LeaseLost
+from .leases import ending
+from .leases.block import InterruptedBlocks, acquire_or_release
 from .leases.lease import DeferredLease, Lease
-from .leases.validity import now
+from .leases.renewer import Renewer
 from .listing import Pages
 from .recipes.config import Config
 from .recipes.election import Election
 from .recipes.group import Group
 from .recipes.semaphore import Semaphore
-from .recipes.shards.run import Shards
-from .resources import Resources
-from .runtime.scheduling import PerProcess
-from .transport.access import TlsFiles, token_source
-from .transport.connection import Endpoint, Health, Origin, Request, TransportError, segment
+from .recipes.shards.shards import RunningWorkers, Shards
+from .session import Session
+from .transport.access import TlsFiles, header_source
+from .transport.connection import Origin
 from .transport.endpoints import Endpoints
-from .transport.failover import Attempts
-from .transport.hedge import Hedge
-from .transport.response import LEASE_GONE, UNREADABLE, Reply, failure, problem
+from .transport.request import register_without_lease
+from .transport.response import Health
+from .watches.stream import Filters
 from .watches.view import View
-from .watches.watch import Watch
-
-T = TypeVar("T")
-#: Maximum request timeout that a server accepts, in seconds.
-SERVER_TIMEOUT_MAX = 30.0
-#: The seconds that a keep-alive may take even if the client's timeout is shorter (protocol H10).
-KEEP_ALIVE_TIMEOUT = 5.0
-#: The longest wait for a keep-alive's response before the next server is asked too, in seconds.
-HEDGE_DELAY_MAX = 1.0
+from .watches.watch import OpenWatches, Watch
 
 
-class Client:
+class Client(Session):
     """A client for one cluster. It is thread-safe, and can be used after a fork.
 
     A request goes to the server that responded last. If that server cannot serve it, the client
@@ -79,28 +71,15 @@ class Client:
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         if not urls:
             raise ValueError("a client needs at least one endpoint")
-        token = token_source(credential, credential_file)
-        fixed_headers = {}
-        if cluster_id:
-            if not all("!" <= character <= "~" for character in cluster_id):
-                raise ValueError(f"cluster_id must contain only visible ASCII, not {cluster_id!r}")
-            fixed_headers["Quorate-Cluster-Id"] = cluster_id
-
-        def headers() -> dict[str, str]:
-            current = token()
-            bearer = {"Authorization": f"Bearer {current}"} if current else {}
-            return {**bearer, **fixed_headers}
+        headers = header_source(credential, credential_file, cluster_id)
 
         scheme = "https" if tls_roots else "http"
         urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
         is_secure = any(url.startswith("https:") for url in urls)
         tls = TlsFiles(tls_roots, tls_cert, tls_key) if is_secure else None
-        self.endpoints = Endpoints(Origin.parse(url, tls, headers) for url in urls)
-        self.mode = mode
-        self.timeout = timeout
-        self._resources = PerProcess(Resources)
-        self._is_closed = False
-        self._was_last_list_sure = True
+
+        origins = (Origin.parse(url, tls, headers) for url in urls)
+        super().__init__(Endpoints(origins), mode, timeout)
 
     def __repr__(self) -> str:
         urls = ",".join(host.origin.url for host in self.endpoints.hosts)
@@ -112,11 +91,15 @@ class Client:
         A lease whose `with` block is still running becomes invalid, but is kept alive until the
         block exits. Afterwards, creating a lease or a watch raises `RuntimeError`.
         """
-        resources = self._resources.get()
         # Handlers may still need the client during their grace period.
-        resources.stop_workers()
-        self._is_closed = True
-        resources.close()
+        self.shared(RunningWorkers).stop_all()
+
+        # The flag comes first. A lease or watch that is created concurrently either sees the flag,
+        # or is found below.
+        self.is_closed = True
+        self.shared(OpenWatches).close_all()
+        ending.close_with_client(self.shared(Renewer).leases())
+
         for endpoint in self.endpoints.known():
             endpoint.close_idle()
 
@@ -124,12 +107,10 @@ class Client:
         """Like `close`, for asyncio. It also waits for the elections and permits of other tasks.
         After a cancellation, it continues in the background."""
         await aio.in_thread("close", self.close)
-        deadline = time.monotonic() + GRACE + self.timeout
-        for block in self._resources.get().interrupted.copy():
-            await block.wait_closed(deadline - time.monotonic())
+        await self.shared(InterruptedBlocks).wait_closed(self.timeout)
 
     def __enter__(self) -> Client:
-        self._check_open()
+        self.check_open()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -142,10 +123,6 @@ class Client:
         # A coroutine that is being destroyed must not wait.
         if not isinstance(error, GeneratorExit):
             await self.aclose()
-
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise RuntimeError(f"{self!r} is closed")
 
     @property
     def is_sure(self) -> bool:
@@ -169,14 +146,9 @@ class Client:
         With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
         """
-        path = name_path(name) + ("?takeover=true" if takeover else "")
-        body = {"owner": owner, "meta": copy_meta(meta)}
-        headers = {}
-        if if_match is not None:
-            headers["If-Match"] = f'"{if_match}"'
-        if if_absent:
-            headers["If-None-Match"] = "*"
-        request = Request("PUT", path, body, headers, is_idempotent=False)
+        request = register_without_lease(
+            name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
+        )
         return self.call(request, Entry.read, timeout)
 
     def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
@@ -196,10 +168,11 @@ class Client:
         return self._release(member_path(group, member), token)
 
     def _release(self, path: str, token: Token) -> bool:
-        for lease in self._resources.get().keeper.leases():
-            binding = lease._forget(path, token)
+        # If one of our leases holds the entry, it must not restore the entry afterwards.
+        for lease in self.shared(Renewer).leases():
+            binding = lease.forget(path, token)
             if binding:
-                return release.delete(lease, binding.entry, binding)
+                return ending.delete(lease, binding.entry, binding)
         return self.end(path, token)
 
     def names(self, prefix: str = "") -> Pages:
@@ -289,180 +262,29 @@ class Client:
         With `initial`, the watch starts with the current state. With the `position` of another
         watch, it starts with the changes since that position.
         """
-        self._check_open()
+        self.check_open()
         wanted = _filters(names, name_prefixes, groups, group_prefixes)
         return Watch(self, wanted, initial, position)
 
-    def is_transient(self, error: Error) -> bool:
-        """Returns true if a later attempt may succeed, if necessary with a new lease."""
-        # Waiting does not help if every endpoint belongs to another cluster.
-        codes = [cause.code for cause in (error, *error.others)]
-        if codes.count("wrong_cluster") >= len(self.endpoints):
-            return False
-        return error.retryable or error.code in (*LEASE_GONE, "name_lost", "member_lost")
 
-    def get(self, path: str, timeout: float | None = None) -> Entry | None:
-        """Returns the entry at a path, if there is one."""
-        try:
-            return self.call(Request("GET", path), Entry.read, timeout)
-        except Refused as error:
-            if error.code == "not_found":
-                return None
-            raise
-
-    def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
-        """Deletes the entry at a path. Returns false if it was already gone."""
-        request = Request("DELETE", f"{path}?token={token}")
-        return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
-
-    def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
-        """Sends a request to each server in turn until one returns a definite result. `read` parses
-        the JSON body. `timeout` can shorten the client's timeout, but not extend it.
-        """
-        return self.call_timed(request, read, timeout).get()
-
-    def call_timed(
-        self, request: Request, read: Callable[[Any], T], timeout: float | None = None
-    ) -> Reply[T]:
-        """Like `call`, but includes the send time, and returns a rejection without raising."""
-        deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
-        reply = self._send_with_failover(request, read, deadline)
-        if reply.health < Health.SURE:
-            # Only a read benefits from waiting for a better server. A write is already applied.
-            wait = (deadline - time.monotonic()) / 2 if request.method == "GET" else 0
-            if self.endpoints.find_better(Health.UNSURE, wait) and request.method == "GET":
-                with contextlib.suppress(NoAnswer):
-                    return self._send_with_failover(request, read, deadline)
-        return reply
-
-    def call_keep_alive(
-        self, request: Request, read: Callable[[Any], T], timeout: float
-    ) -> Reply[T]:
-        """Sends a keep-alive, which may take longer than the client's timeout."""
-        deadline = time.monotonic() + self._keep_alive_timeout(timeout)
-        reply = self._send_with_failover(request, read, deadline)
-        if reply.health < Health.SURE:
-            self.endpoints.find_better(Health.UNSURE, 0)
-        return reply
-
-    def _keep_alive_timeout(self, remaining: float) -> float:
-        return min(max(self.timeout, KEEP_ALIVE_TIMEOUT), remaining)
-
-    def _send_with_failover(
-        self, request: Request, read: Callable[[Any], T], deadline: float
-    ) -> Reply[T]:
-        """Tries each server in turn until the registry accepts or rejects the request."""
-        attempts = Attempts(self.endpoints, request, deadline)
-        delay_max = min(HEDGE_DELAY_MAX, self.timeout / 2) if request.is_keep_alive else math.inf
-        hedge = Hedge(delay_max) if request.is_hedged else None
-        longest = 0.0
-
-        def accept(at: Endpoint, reply: Reply[T]) -> Reply[T]:
-            attempts.agreement.accept()
-            self.endpoints.mark_responded(at)
-            if request.method != "GET":
-                self.endpoints.write_time = now() - reply.sent
-            return reply
-
-        while True:
-            at = attempts.next_server(lambda: bool(hedge and hedge.has_result()))
-            began = time.monotonic()
-            try:
-                try:
-                    attempts.agreement.probe(at, deadline)
-                except TransportError as broken:
-                    # The request itself has not been sent.
-                    broken.is_sent = False
-                    raise failure(request, broken, at.name) from None
-
-                if hedge:
-                    share = attempts.hedge_time()
-                    return accept(*self._ask_hedged(hedge, at, request, read, share, deadline))
-                return accept(at, self.ask(at, request, read, deadline))
-            except Error as error:
-                longest = max(longest, time.monotonic() - began)
-                wait = attempts.retry_after(at, error)
-
-            if wait is None:
-                break
-            time.sleep(wait)
-
-        if hedge:
-            for at, result in hedge.late_results():
-                if not isinstance(result, Error):
-                    return accept(at, result)
-                attempts.record(at, result)
-        else:
-            self.endpoints.write_time = longest
-
-        raise attempts.give_up()
-
-    def ask(
-        self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
-    ) -> Reply[T]:
-        """Sends a request to one server, without changing the client's current server."""
-        share = self.endpoints.cancel_deadline(deadline)
-        # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
-        whole = share if request.is_idempotent else deadline
-        return self._exchange(endpoint, request, read, share, whole)
-
-    def _ask_hedged(
-        self,
-        hedge: Hedge,
-        at: Endpoint,
-        request: Request,
-        read: Callable[[Any], T],
-        share: float,
-        deadline: float,
-    ) -> tuple[Endpoint, Reply[T]]:
-        def send(until: float) -> Reply[T]:
-            return self._exchange(at, request, read, until, until)
-
-        try:
-            return hedge.ask(at, send, share, deadline)
-        except TransportError as late:
-            raise failure(request, late, at.name) from None
-
-    def _exchange(
-        self,
-        endpoint: Endpoint,
-        request: Request,
-        read: Callable[[Any], T],
-        connect_by: float,
-        deadline: float,
-    ) -> Reply[T]:
-        sent = now()
-        try:
-            path = self.path(request.path, deadline - time.monotonic())
-            response = endpoint.send(request, path, connect_by, deadline)
-        except TransportError as broken:
-            raise failure(request, broken, endpoint.name) from None
-        if response.status >= 300:
-            error = problem(request, response, endpoint.name)
-            if not isinstance(error, Refused):
-                raise error
-            endpoint.health = response.health
-            return Reply(error, sent, response.health)
-        endpoint.health = response.health
-        try:
-            return Reply(read(json.loads(response.body)), sent, response.health)
-        except UNREADABLE as cause:
-            unreadable = TransportError("unreadable", f"status {response.status}: {cause!r}", True)
-            raise failure(request, unreadable, endpoint.name) from None
-
-    def path(self, path: str, timeout: float) -> str:
-        """Adds the API prefix and the timeout to a path. The server gets a slightly shorter timeout
-        than the client, so that its response arrives before the client's deadline.
-        """
-        timeout_ms = int(1000 * min(timeout - min(timeout / 10, 0.1), SERVER_TIMEOUT_MAX))
-        separator = "&" if "?" in path else "?"
-        return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"
-
-
-def _filters(*selections: Iterable[str]) -> list[tuple[str, str]]:
+def _filters(
+    names: Iterable[str],
+    name_prefixes: Iterable[str],
+    groups: Iterable[str],
+    group_prefixes: Iterable[str],
+) -> Filters:
     """Returns the query parameters of a watch."""
-    return [
-        (key, text)
-        for key, texts in zip(["name", "name_prefix", "group", "group_prefix"], selections)
-        for text in ([texts] if isinstance(texts, str) else texts)
-    ]
+    selections = {
+        "name": names,
+        "name_prefix": name_prefixes,
+        "group": groups,
+        "group_prefix": group_prefixes,
+    }
+
+    filters = []
+    for key, texts in selections.items():
+        # A single string counts as one item, and not as a sequence of characters.
+        if isinstance(texts, str):
+            texts = [texts]
+        filters += [(key, text) for text in texts]
+    return filters

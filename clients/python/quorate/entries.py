@@ -1,4 +1,8 @@
-"""Registry entries, changes and watch events."""
+"""Registry entries, changes and watch events, and the paths of entries in the HTTP API.
+
+An *entry* is a name with its owner, or one member of a group. A *grant* is one registration or
+membership from its creation to its deletion, and is identified by its fencing token.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Union
 
-from .transport.connection import encode, segment
+from .encoding import encode, segment
 
 #: A fencing token, which identifies one grant: an increasing integer in `cp`, and an opaque string
 #: in `ap`.
@@ -27,7 +31,7 @@ class Entry:
     meta: Meta = field(hash=False)
     lease: str | None
     token: Token
-    #: When it was registered or joined, in UTC.
+    #: The time of the registration or join, in UTC.
     since: str
     #: An opaque version for `if_match`. Unlike the fencing token, it changes with the metadata.
     revision: str = ""
@@ -66,6 +70,7 @@ class Change:
     def read(cls, body: Mapping[str, Any]) -> Change:
         """Parses a change from its JSON form in the HTTP API."""
         entry = body.get("entry")
+
         data = dict(body)
         for key, part in body.items():
             if isinstance(part, dict) and "token" in part:
@@ -132,8 +137,12 @@ def is_older(token: Token, than: Token) -> bool:
     """Compares two fencing tokens of one mode. In `ap` they are dot-separated hexadecimal numbers,
     starting with a timestamp.
     """
-    first, second = ([int(part, 16) for part in str(one).split(".")] for one in (token, than))
-    return first < second
+    return _numbers(token) < _numbers(than)
+
+
+def _numbers(token: Token) -> list[int]:
+    # Reading the decimal digits of a `cp` token as hexadecimal keeps the order of the tokens.
+    return [int(part, 16) for part in str(token).split(".")]
 
 
 def read_token(text: str) -> Token:

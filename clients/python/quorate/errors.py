@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from .entries import Entry
+from .entries import Entry
 
 
 class Error(Exception):
@@ -36,12 +33,19 @@ class Error(Exception):
         self.retryable = retryable
 
     def __str__(self) -> str:
-        places: dict[str, list[str]] = {}
+        """Lists each reason once, after the servers that gave it: `a, b: Timed out.; c: ...`"""
+        endpoints_by_reason: dict[str, list[str]] = {}
         for error in (self, *self.others):
             is_repeated = error.detail.lower().rstrip(".") in error.title.lower()
             reason = error.title if is_repeated else f"{error.title} {error.detail}"
-            places.setdefault(reason, []).extend(filter(None, [error.endpoint]))
-        return "; ".join(f"{', '.join(at)}: {why}" if at else why for why, at in places.items())
+            endpoints = endpoints_by_reason.setdefault(reason, [])
+            if error.endpoint:
+                endpoints.append(error.endpoint)
+
+        parts = []
+        for reason, endpoints in endpoints_by_reason.items():
+            parts.append(f"{', '.join(endpoints)}: {reason}" if endpoints else reason)
+        return "; ".join(parts)
 
 
 class Refused(Error):

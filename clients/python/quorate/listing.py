@@ -1,17 +1,24 @@
-"""Lists of entries that say whether they are complete."""
+"""Lists of entries that say whether they are complete.
+
+In `ap`, a server is *unsure* while it may be missing live entries, for example after a restart. Its
+lists are still returned, but are marked, so that nobody mistakes a missing entry for a deleted one.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from .encoding import segment
 from .entries import Entry
 from .runtime.background import log
-from .transport.connection import Health, Request, segment
+from .session import Session
+from .transport.request import Request
+from .transport.response import Health
 
-if TYPE_CHECKING:
-    from .client import Client
+#: The number of entries that one request asks for.
+PAGE_SIZE = 1000
 
 
 class Listing(list[Entry]):
@@ -34,13 +41,15 @@ class Pages(Iterator[Entry]):
     Read `is_sure` after the last entry. It is false if any page came from an unsure server.
     """
 
-    def __init__(self, client: Client, path: str, key: str, warns: bool = True) -> None:
+    def __init__(self, client: Session, path: str, key: str, warns: bool = True) -> None:
+        """`path` has to contain a `?`. `key` is the field of a response that has the entries."""
         self.is_sure = True
         self._client = client
         self._path = path
         self._key = key
         self._warns = warns
         self._page: Iterator[Entry] = iter(())
+        #: The cursor of the next page: empty before the first page, and None after the last.
         self._after: str | None = ""
 
     def __next__(self) -> Entry:
@@ -53,8 +62,9 @@ class Pages(Iterator[Entry]):
 
     def _fetch(self, after: str) -> None:
         cursor = f"&after={segment(after)}" if after else ""
-        request = Request("GET", f"{self._path}&limit=1000{cursor}")
+        request = Request("GET", f"{self._path}&limit={PAGE_SIZE}{cursor}")
         reply = self._client.call_timed(request, self._read)
+
         entries, self._after = reply.get()
         self._page = iter(entries)
         self.is_sure &= reply.health is Health.SURE
@@ -65,7 +75,8 @@ class Pages(Iterator[Entry]):
         return [Entry.read(entry) for entry in body[self._key]], body["next"]
 
     def _warn_once(self) -> None:
-        if self._client._was_last_list_sure and not self.is_sure:
+        """Logs one warning for each series of unsure lists that the client gets."""
+        if self._client.was_last_list_sure and not self.is_sure:
             reason = "the server is unsure, for example after a restart or in a network partition"
             log(logging.WARNING, f"A list of {self._key} may be incomplete, because {reason}.")
-        self._client._was_last_list_sure = self.is_sure
+        self._client.was_last_list_sure = self.is_sure

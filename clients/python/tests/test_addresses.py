@@ -91,7 +91,7 @@ class AddressesTest(unittest.TestCase):
         resolve(self, "registry", lambda: (answers.pop(0) if answers else hangs)())
         client = quorate.Client("registry:7401", timeout=5)
         self.assertEqual(client.whereis("x").owner, "a")
-        with mock.patch("quorate.transport.endpoints.LOOKUP_PERIOD", 0):
+        with mock.patch("quorate.transport.hosts.LOOKUP_PERIOD", 0):
             self.assertEqual(client.whereis("x").owner, "a")
 
     def test_a_hanging_dns_lookup_respects_the_deadline_and_allows_failover(self):

@@ -6,7 +6,7 @@ import threading
 import time
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.transport.request import Request
 from quorate.entries import member_path
 
 from .servers import SOON, ClusterTest, Server, start_cluster

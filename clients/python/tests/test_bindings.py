@@ -7,9 +7,9 @@ import unittest
 from unittest import mock
 
 import quorate
-from quorate.leases import repair as recovery
+from quorate.leases import renewal, repair, writes
 from quorate.leases.bindings import digest
-from quorate.transport.connection import Request
+from quorate.transport.request import Request
 from quorate.entries import entry_path
 
 from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, responds
@@ -197,7 +197,7 @@ class ReplacedLeaseTest(ClusterTest):
 
         with mock.patch.object(self.own, "call", send_together):
             self.revoke(lease)
-            lease._keep_alive_in(0)
+            lease.state.keep_alive_in(0)
             self.until("both are back", lambda: len(self.held()) == 2)
         self.assertEqual(queries, {"reserve=false"})
 
@@ -207,14 +207,14 @@ class ReplacedLeaseTest(ClusterTest):
         member = lease.join(self.name, "a", meta={"x": 1})
         for entry, body in [(name, {"owner": "a"}), (member, {})]:
             self.other.call(Request("PUT", entry_path(entry), {**body, "lease": lease.id}), bool)
-        lease._keep_alive_in(0)
+        lease.state.keep_alive_in(0)
         self.until("both are repaired", lambda: all(entry.meta for entry in self.held()))
         self.assertEqual([entry.token for entry in self.held()], [name.token, member.token])
 
-        binding = lease._bound.by_path[entry_path(name)]
+        binding = lease.state.bindings.by_path[entry_path(name)]
         binding.is_outdated = True
         self.other.unregister(self.name, name.token)
-        recovery.restore(lease, binding, lease.id)
+        repair.restore(lease.state, binding, lease.id)
         self.assertIsNone(self.other.whereis(self.name))
 
     def test_a_request_that_finds_its_lease_gone_uses_the_replacement(self):
@@ -228,7 +228,7 @@ class ReplacedLeaseTest(ClusterTest):
             lease.register(self.name, "a")
             lease.join(self.name, "a")
             former = lease.id
-            lease._invalidate(former)
+            lease.state.invalidate(former)
             self.until("both moved", lambda: former not in [entry.lease for entry in self.held()])
             self.assertEqual([entry.lease for entry in self.held()], [lease.id] * 2)
             self.other.call(Request("GET", f"leases/{former}"), bool)
@@ -274,15 +274,18 @@ class ReplacedLeaseTest(ClusterTest):
         entry = lease.register(self.name, "a")
         self.closing(self.other.lease()).register(f"other/{self.name}", "b")
 
-        def conflict(*_):
-            self.other.register(f"other/{self.name}", "a")
+        def conflict(state, *arguments, **options):
+            # The leases of earlier tests may still be repairing their entries.
+            if state is not lease.state:
+                return writes.put(state, *arguments, **options)
+            return self.other.register(f"other/{self.name}", "a")
 
         unreachable = quorate.Client("127.0.0.1:1", mode="ap", timeout=0.01)
         outage = mock.patch.object(self.own, "end", unreachable.end)
         outage.start()
-        with mock.patch.object(lease, "_put", conflict):
-            [binding] = lease._bound.by_path.values()
-            lease._recover(binding, entry.token, has_ended=False)
+        with mock.patch.object(repair, "put", conflict):
+            [binding] = lease.state.bindings.by_path.values()
+            renewal.handle_missing(lease.state, binding, entry.token, has_ended=False)
             self.assertIn("taken by 'b'", str(lease.wait_lost(SOON, entry=entry)))
         self.keep_alives(lease, 1)
         return lease, outage
@@ -298,7 +301,7 @@ class ReplacedLeaseTest(ClusterTest):
         self.assertRaises(quorate.NotApplied, lease.register, self.name, "a")
         outage.stop()
         entry = lease.register(self.name, "a")
-        self.until("the retries have ended", lambda: not lease._bound.orphans)
+        self.until("the retries have ended", lambda: not lease.state.bindings.orphans)
         self.assertEqual(self.held(), [entry])
 
 

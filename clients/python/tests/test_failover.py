@@ -10,7 +10,8 @@ from collections import defaultdict
 from unittest import mock
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.leases import renewal
+from quorate.transport.request import Request
 
 from .servers import Server, responds
 
@@ -42,7 +43,7 @@ class FailoverTest(unittest.TestCase):
             client = self.client(lambda connection: next(handlers)(connection), busy, timeout=30)
             # The clients of earlier tests may still be repeating their releases in other threads.
             sleeps = defaultdict(list)
-            with mock.patch("quorate.client.time", wraps=time) as clock:
+            with mock.patch("quorate.transport.transport.time", wraps=time) as clock:
                 clock.sleep = lambda seconds: sleeps[threading.get_ident()].append(seconds)
                 client.call(Request("POST", path), dict)
             failover, backoff = sleeps[threading.get_ident()]
@@ -98,7 +99,7 @@ class FailoverTest(unittest.TestCase):
         lease = client.lease(60)
         self.addCleanup(lease.close)
         client.timeout = 0.2
-        self.assertEqual(lease._send_keep_alive([]).get().expires_in, 60)
+        self.assertEqual(renewal.send_keep_alive(lease.state, []).get().expires_in, 60)
 
     def test_a_silent_server_does_not_use_up_the_time_of_the_others(self):
         client = self.client(is_silent, GOOD)

@@ -11,15 +11,15 @@ import urllib.request
 from unittest import mock
 
 import quorate
-from quorate.transport.connection import Request
-from quorate.leases.validity import now
+from quorate.transport.request import Request
+from quorate.runtime.clock import now
 
 from .servers import SOON, TTL, ClusterTest
 
 #: Prints the fencing token and, once the lease is lost, the last time at which it was valid.
 HOLDER = """
 import sys, time, quorate
-from quorate.leases.validity import now
+from quorate.runtime.clock import now
 urls, name, ttl = sys.argv[1:]
 leader = quorate.Client(urls).election(name, owner="first", ttl=float(ttl)).campaign()
 print(leader.token, flush=True)
@@ -178,7 +178,7 @@ class HoldingTest(ClusterTest):
         leader = client.election(self.name, "first", ttl=4, on_lost=lost.append).campaign()
         # A keep-alive fails, and that is logged.
         client.timeout = 0.2
-        with mock.patch("quorate.client.KEEP_ALIVE_TIMEOUT", 0.2):
+        with mock.patch("quorate.transport.transport.KEEP_ALIVE_TIMEOUT", 0.2):
             proxy.freeze()
             self.assertTrue(blocked.wait(SOON))
         client.timeout = 10

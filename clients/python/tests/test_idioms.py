@@ -89,8 +89,8 @@ class IdiomsTest(ClusterTest):
             with client.election(self.name, "a", ttl=TTL) as leader:
                 client.close()
                 self.assertFalse(leader.valid)
-                sent = leader._validity.sent
-                self.until("a keep-alive", lambda: leader._validity.sent > sent)
+                sent = leader.state.validity.sent
+                self.until("a keep-alive", lambda: leader.state.validity.sent > sent)
                 self.assertEqual(self.held(), [leader.entry])
         self.assertEqual(self.held(), [])
 
@@ -121,7 +121,7 @@ class IdiomsTest(ClusterTest):
         self.assertEqual(asyncio.run(main()), {type(None), quorate.LeaseLost, RuntimeError})
         self.assertEqual(self.held(), [])
 
-    @mock.patch("quorate.client.GRACE", SOON)
+    @mock.patch("quorate.leases.block.GRACE", SOON)
     def test_closing_a_client_waits_for_the_leader_of_another_task(self):
         finished = []
 

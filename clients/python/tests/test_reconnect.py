@@ -113,7 +113,7 @@ class FilesTest(WaitingTest):
 
     @contextlib.contextmanager
     def warns_once(self):
-        with mock.patch("quorate.transport.access.log") as log:
+        with mock.patch("quorate.transport.reload.log") as log:
             yield
         self.assertEqual(log.call_count, 1)
 

@@ -7,7 +7,7 @@ import time
 import urllib.request
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.transport.request import Request
 
 from .servers import SOON, ClusterTest, Proxy, start_cluster
 
@@ -77,7 +77,9 @@ class RegistryTest(ClusterTest):
             events = iter(lambda: watch.next(SOON), None)
             self.assertIn(next(events).kind, ["sure", "unsure"])
             self.assertIn(quorate.Event("synced"), events)
-            next(proxy for proxy in proxies if proxy.url == watch._endpoint.name).cut()
+            next(
+                proxy for proxy in proxies if proxy.url == watch._stream._reconnector.server.name
+            ).cut()
             self.assertIn(quorate.Event("resync"), events)
             self.assertIn(quorate.Event("state", tuple(entries)), events)
 

@@ -5,7 +5,7 @@ import threading
 from unittest import mock
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.transport.request import Request
 from quorate.entries import entry_path
 
 from .servers import SOON, TTL, ClusterTest, in_thread

@@ -4,7 +4,8 @@ import math
 import unittest
 
 from quorate import Entry
-from quorate.recipes.shards.shares import Failures, decide, member_meta
+from quorate.recipes.shards.readiness import Failures
+from quorate.recipes.shards.shares import decide, member_meta
 
 
 def entry(meta, token=0, name="", member=""):

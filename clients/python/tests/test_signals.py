@@ -6,6 +6,8 @@ import threading
 from pathlib import Path
 
 import quorate
+from quorate.leases import ending
+from quorate.leases.renewer import Renewer
 from quorate.recipes import admission
 from quorate.runtime import background
 
@@ -15,8 +17,9 @@ from .servers import SOON, ClusterTest
 LONG_TTL = 600
 #: The code that holds leases. An exception inside a request looks the same to it wherever it began.
 MODULES = """
-    aio runtime/interruptions leases/block leases/ending leases/lease leases/renewer watches/view
-    recipes/admission recipes/election recipes/group recipes/semaphore
+    session aio/block aio/bridge aio/stop runtime/interruptions watches/local_copy watches/view
+    leases/block leases/ending leases/lease leases/opening leases/renewer leases/requests
+    leases/state leases/writes recipes/admission recipes/election recipes/group recipes/semaphore
 """
 FILES = {str(Path(quorate.__file__).parent / f"{name}.py") for name in MODULES.split()}
 CONTEXT_MANAGERS = {threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__}
@@ -63,19 +66,19 @@ class SignalsTest(ClusterTest):
     def setUp(self):
         super().setUp()
         self.own = self.closing(self.client(urls=self.urls[:1]))
-        self.keeper = self.own._resources.get().keeper
+        self.renewer = self.own.shared(Renewer)
 
     def assert_never_leaks(self, function, returning=()):
         visited = set()
         # The exception stays alive during the checks, with all of its frames.
         while error := interrupt_once(function, visited, returning):
-            self.assertEqual(self.keeper.leases(), [], f"a lease is kept alive after the {error}")
+            self.assertEqual(self.renewer.leases(), [], f"a lease is kept alive after the {error}")
             self.until(f"all is released after the {error}", self.is_released, period=0.001)
         self.assertGreater(len(visited), 10)
 
         # The last call was not interrupted.
-        for lease in self.keeper.leases():
-            lease.close()
+        for lease in self.renewer.leases():
+            ending.close(lease)
 
     def is_released(self):
         """Returns true once the revocations, which need the locks of their leases, have ended."""

@@ -8,7 +8,7 @@ from typing import Callable
 from unittest import mock
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.transport.request import Request
 
 from .servers import Server, WaitingTest, in_thread, responds
 from .test_failover import ENTRY, hangs_up, is_silent
@@ -52,7 +52,7 @@ class SlowServersTest(WaitingTest):
 
     def test_a_write_is_not_hedged_but_gets_more_time_after_a_timeout(self) -> None:
         client = self.client(slowly(GOOD), slowly(GOOD))
-        with mock.patch("quorate.client.Hedge") as hedge:
+        with mock.patch("quorate.transport.transport.Hedge") as hedge:
             with contextlib.suppress(quorate.OutcomeUnknown):
                 client.call(JOIN, dict)
             client.call(JOIN, dict)

@@ -5,8 +5,8 @@ import threading
 import time
 
 import quorate
-from quorate.leases import ending as release
-from quorate.transport.connection import Request
+from quorate.leases import ending
+from quorate.transport.request import Request
 from quorate.recipes.election import RETURN_MAX
 from quorate.entries import member_path, name_path
 
@@ -88,11 +88,11 @@ class StoppingTest(ClusterTest):
         self.converge()
         queued_at = time.monotonic() - 1
         first.abandon(quorate.LeaseLost("lease_closed", ""))
-        release.revoke(first, queued_at)
+        ending.revoke(first.state, queued_at)
 
         self.isolate_first_server()
         second.abandon(quorate.LeaseLost("lease_closed", ""))
-        release.revoke(second, queued_at)
+        ending.revoke(second.state, queued_at)
         self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
 
     def test_a_close_revokes_a_former_lease_without_causing_a_failover(self):

@@ -22,7 +22,7 @@ class WatchFailuresTest(WaitingTest):
         first.close()
         self.assertEqual(second.next(SOON), [])
 
-    @mock.patch("quorate.watches.watch.QUIET_MAX", 0.2)
+    @mock.patch("quorate.watches.stream.QUIET_MAX", 0.2)
     def test_a_reader_with_short_timeouts_learns_that_the_servers_are_silent(self):
         server = self.closing(Server(lambda _: True))
         watch = self.closing(quorate.Client(server.url)).watch(names=["x"])

@@ -1,4 +1,13 @@
-"""The client's record of the entries that are bound to a lease."""
+"""The client's record of the entries that are bound to a lease.
+
+A *binding* is a name or a membership that the application wants the lease to hold. A *grant* is one
+registration or join of that entry, identified by its fencing token. If the entry goes missing and
+is restored, the binding stays, and gets a new grant.
+
+A *digest* is the XOR of the hashes of all current fencing tokens, or of all revisions. The server
+sends its digests with each keep-alive, so comparing two numbers shows that nothing is missing or
+outdated (protocol H1 and H11). XOR lets the client add or remove one grant without the others.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +15,7 @@ import hashlib
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..entries import Entry, Token, entry_path
 from ..errors import LeaseLost
@@ -26,7 +35,8 @@ class Binding:
     body: Mapping[str, Any]
     #: The last entry that a server showed for it.
     entry: Entry
-    #: The fencing token that keep-alives check. None while the entry is missing or a twin has it.
+    #: The fencing token that keep-alives check. None while the entry is missing, or while
+    #: another process with the same member id has it.
     token: Token | None = None
     #: The revision of the last acknowledged write. None while `token` is None.
     revision: str | None = None
@@ -49,29 +59,50 @@ class Binding:
         return self.token is None and bool(self.entry.name)
 
 
+class Digests(NamedTuple):
+    """The server's and the client's digest of the same thing."""
+
+    server: int
+    client: int
+
+
 class Bindings:
-    """The bindings of one lease, by path. The lease's lock guards them.
+    """The bindings of one lease, by path. The lease's lock guards changes to them.
 
     `digest` always covers the bindings' current fencing tokens, and `meta_digest` their revisions.
-    Both are computed as in a keep-alive response, so that they can be compared with it.
+    So only `set_grant` may change a binding's `token` or `revision`.
     """
 
     def __init__(self) -> None:
         self.by_path: dict[str, Binding] = {}
         self.digest = 0
         self.meta_digest = 0
-        #: The server's and the client's `meta_digest` at the last check that found no difference.
-        self.checked_meta = (0, 0)
+
+        # The digests differ without any harm if the lease has an entry that the client does not
+        # know. These are the digests at the last check that found nothing missing, or outdated.
+        self.checked = Digests(0, 0)
+        self.checked_meta = Digests(0, 0)
+
         #: The paths of the application's writes that are in flight.
         self.writing: list[str] = []
         #: Abandoned grants that could not be deleted yet, with their paths.
         self.orphans: dict[Orphan, str] = {}
         self._losses: dict[Token, LeaseLost] = {}
 
+    def get(self, path: str) -> Binding | None:
+        return self.by_path.get(path)
+
+    def all(self) -> list[Binding]:
+        """Returns a snapshot of the bindings, oldest first. This needs no lock."""
+        return list(self.by_path.values())
+
     def find(self, path: str, token: Token) -> Binding | None:
         """Returns the binding that has or had this fencing token, unless it is released or lost."""
         binding = self.by_path.get(path)
-        return binding if binding and str(token) in map(str, binding.tokens) else None
+        # The application may pass a `cp` token as a string.
+        if binding and str(token) in map(str, binding.tokens):
+            return binding
+        return None
 
     def loss(self, entry: Entry) -> LeaseLost | None:
         """Returns why an entry is permanently gone, or None if it is still bound."""
@@ -84,7 +115,8 @@ class Bindings:
         self.remove(binding)
         self._losses.update(dict.fromkeys(binding.tokens, reason))
         while len(self._losses) > LOSSES_MAX:
-            del self._losses[next(iter(self._losses))]
+            oldest = next(iter(self._losses))
+            del self._losses[oldest]
 
     def has(self, binding: Binding) -> bool:
         """Returns false if the binding was released or lost."""
@@ -99,6 +131,7 @@ class Bindings:
         self._toggle_in_digests(binding)
 
     def _toggle_in_digests(self, binding: Binding) -> None:
+        """Adds a binding's grant to the digests, or removes it if it is included."""
         self.digest ^= digest(binding.token)
         self.meta_digest ^= digest(binding.revision)
 
@@ -109,27 +142,31 @@ class Bindings:
 
     def copy(self) -> list[Binding]:
         """Returns copies of all bindings, to be read without the lock."""
-        return [replace(one, tokens=dict(one.tokens)) for one in self.by_path.values()]
+        return [replace(binding, tokens=dict(binding.tokens)) for binding in self.all()]
 
     def by_token(self) -> dict[str, Binding]:
         """Returns the bindings that have a fencing token, keyed by its string form."""
-        return {str(one.token): one for one in self.by_path.values() if one.token is not None}
+        return {str(binding.token): binding for binding in self.all() if binding.token is not None}
 
-    def is_meta_confirmed_by(self, shown: int | None) -> bool:
+    def is_meta_confirmed_by(self, server_digest: int | None) -> bool:
         """Returns true if the `meta_digest` of a keep-alive needs no check."""
-        return shown in (None, self.meta_digest) or (shown, self.meta_digest) == self.checked_meta
+        if server_digest is None or server_digest == self.meta_digest:
+            return True
+        return Digests(server_digest, self.meta_digest) == self.checked_meta
 
-    def is_settled(self) -> bool:
-        """Returns true if no entry has to be written."""
+    def pending(self) -> list[Binding]:
+        """Returns the bindings whose entry is missing or has outdated metadata."""
+        return [binding for binding in self.by_path.values() if binding.is_pending]
+
+    def has_pending(self) -> bool:
         # This runs for each keep-alive, and a loop is several times faster than `any`.
         for binding in self.by_path.values():
             if binding.is_pending:
-                return False
-        return True
+                return True
+        return False
 
-    def absent(self) -> list[Binding]:
-        """Returns the bindings whose entry is missing or has outdated metadata."""
-        return [one for one in self.by_path.values() if one.is_pending]
+    def has_missing_name(self) -> bool:
+        return any(binding.is_missing_name for binding in self.by_path.values())
 
 
 def digest(token: Token | None) -> int:

@@ -1,27 +1,55 @@
-"""The `with` and `async with` blocks of leases, elections and semaphores."""
+"""The `with` and `async with` blocks of leases, elections and semaphores.
+
+A block acquires a lease, runs its *body*, and closes the lease. It gives two guarantees:
+
+- The lease is closed however the block ends, even if a signal handler raises an exception or the
+  task is cancelled in the middle of the acquisition.
+- A body that may have run without a valid lease does not end silently, but raises `LeaseLost`.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 import traceback
 from collections.abc import Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Callable, Generic, TypeVar
+from typing import Any, Callable, Generic, Protocol, TypeVar
 
-from ..aio import Block, Stop
+from ..aio import Block, Releasable, Stop
 from ..errors import LeaseLost
 from ..runtime.interruptions import ExitGuard, guarded
-from .losses import closed
-
-if TYPE_CHECKING:
-    from .lease import Lease
-
-AnyLease = TypeVar("AnyLease", bound="Lease")
+from . import ending, losses
+from .state import LeaseState
 
 #: The seconds that the body of an `async with` gets to stop after `Client.close`, and that its
 #: thread gets after a cancellation.
 GRACE = 5.0
+
+
+class Holdable(Releasable, Protocol):
+    """The part of `Lease` that a block uses. `Lease` itself uses a block for `async with`."""
+
+    @property
+    def state(self) -> LeaseState: ...
+
+    @property
+    def valid(self) -> bool: ...
+
+    def when_lost(self, callback: Callable[[LeaseLost], object]) -> None: ...
+
+    def __enter__(self: AnyLease) -> AnyLease: ...
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None: ...
+
+
+AnyLease = TypeVar("AnyLease", bound=Holdable)
 
 
 class LeaseBlock(Generic[AnyLease]):
@@ -39,7 +67,7 @@ class LeaseBlock(Generic[AnyLease]):
         self._acquire = acquire
         self._on_lost = on_lost
         self._is_in_use = False
-        self._exit_guard = ExitGuard()
+        self.exit_guard = ExitGuard()
         self._lease: AnyLease
         self._block: Block[AnyLease]
 
@@ -52,7 +80,7 @@ class LeaseBlock(Generic[AnyLease]):
 
         # A nested attempt to enter must not release the lease of the block that is running.
         if not self._is_in_use:
-            self._exit_guard.arm(release)
+            self.exit_guard.arm(release)
 
         with self._entering():
             self._lease = acquire_or_release(self._acquire, stop, self._on_lost)
@@ -68,13 +96,14 @@ class LeaseBlock(Generic[AnyLease]):
         lease = self._lease
         self._is_in_use = False
 
+        # Any other exception may have cut the release short, so it leaves the guard armed.
         try:
             lease.__exit__(kind, error, trace)
         except LeaseLost:
             # The lease raises this error only after it has closed.
-            self._exit_guard.disarm()
+            self.exit_guard.disarm()
             raise
-        self._exit_guard.disarm()
+        self.exit_guard.disarm()
 
     async def __aenter__(self) -> AnyLease:
         with self._entering():
@@ -83,13 +112,14 @@ class LeaseBlock(Generic[AnyLease]):
                 try:
                     await self._start_acquiring(block)
                     self._lease = await block.enter()
-                    # The lease may have been acquired and lost while the loop was blocked.
                     if self._lease.valid:
-                        _supervise_body(block, self._lease)
+                        _supervise_body(block, self._lease.state)
                         return _attach(self._lease, self._on_lost)
                 except BaseException:
                     block.release()
                     raise
+
+                # The lease was acquired and lost while the loop was blocked, so start over.
                 await block.exit(None)
 
     async def __aexit__(
@@ -99,21 +129,27 @@ class LeaseBlock(Generic[AnyLease]):
         trace: TracebackType | None,
     ) -> None:
         self._is_in_use = False
-        lost = self._lease._error_at_exit()
+        lost = self._lease.state.error_at_exit()
+
         if _has_abandoned_thread(error):
-            self._lease._interrupt(lost or closed())
+            # The thread may still be working, so ask it to stop, and keep the lease for a while.
+            self._lease.state.interrupt(lost or losses.closed())
             self._block.release_after(GRACE)
             is_own_cancellation = self._block.uncancel(error)
         else:
             is_own_cancellation = await self._block.exit(error)
+
+        # The body's own exception, or a cancellation by other code, takes priority over the loss.
         if lost and (error is None or is_own_cancellation):
             raise lost from None
 
     async def _start_acquiring(self, block: Block[AnyLease]) -> None:
+        """Starts the acquisition for `async with`. A recipe overrides this to use a thread pool."""
         block.start(self._acquire)
 
     @contextlib.contextmanager
     def _entering(self) -> Iterator[None]:
+        """Marks this object as in use, and undoes that if entering the block fails."""
         if self._is_in_use:
             raise RuntimeError(f"{self!r} is in use: create one for each block")
         self._is_in_use = True
@@ -152,17 +188,33 @@ def _has_abandoned_thread(error: BaseException | None) -> bool:
     return any(frame.f_code is asyncio.to_thread.__code__ for frame, _ in frames)
 
 
-def _supervise_body(block: Block[AnyLease], lease: AnyLease) -> None:
+def _supervise_body(block: Block[Any], lease: LeaseState) -> None:
     """Cancels the body immediately after a loss, and after a grace period if the client closes."""
 
     def on_lost(lost: LeaseLost) -> None:
-        if lost.code != "lease_closed":
+        if not losses.is_closed(lost):
             block.cancel_body()
 
     def on_client_closed() -> None:
-        lease._interrupt()
+        lease.interrupt()
         block.cancel_body(GRACE)
-        lease._resources.interrupted.add(block)
+        lease.client.shared(InterruptedBlocks).add(block)
 
-    lease._begin_work(on_client_closed)
-    lease._listen(on_lost)
+    ending.begin_work(lease, on_client_closed)
+    lease.listen(on_lost)
+
+
+class InterruptedBlocks:
+    """The `async with` blocks that `Client.close` has asked to stop."""
+
+    def __init__(self) -> None:
+        self._blocks: set[Block[Any]] = set()
+
+    def add(self, block: Block[Any]) -> None:
+        self._blocks.add(block)
+
+    async def wait_closed(self, release_timeout: float) -> None:
+        """Waits until the bodies have ended and their leases are released."""
+        deadline = time.monotonic() + GRACE + release_timeout
+        for block in self._blocks.copy():
+            await block.wait_closed(deadline - time.monotonic())

@@ -1,4 +1,4 @@
-"""Releases `ap` entries at all servers in parallel.
+"""Releases `ap` entries at all servers in parallel (protocol H4).
 
 Releasing at one server is not enough. During a partition, the other servers would list the entry
 until its lease expires. A former lease may also still be alive at a server that the client used
@@ -9,8 +9,8 @@ earlier. Its grants are older, so they would win against the next holders when t
   holder's grants that the server knows (protocol A7). That includes the grants of a *twin*, which
   is another process with the same owner or member id. So no fencing token is sent to a server that
   lists a twin.
-- After a release has timed out at a server, later releases do not wait for that server until it
-  responds again.
+- After a release has timed out at a server, the server counts as *silent* until it responds again.
+  Later releases are still sent to it, but do not wait for it.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ import functools
 import time
 from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from typing import Any, Callable, TypeVar
 
 from ..entries import Entry, Token
 from ..errors import Error
 from ..runtime import background
-from ..transport.connection import Endpoint, Request, segment
-from ..transport.response import error_rank
+from ..transport.backoff import backoff
+from ..transport.endpoint import Endpoint
+from ..transport.request import Request
+from ..transport.response import combine
+from ..transport.transport import Transport
 from .bindings import Binding
-
-if TYPE_CHECKING:
-    from ..client import Client
+from .requests import revoke_request
 
 T = TypeVar("T")
 #: Maximum number of releases in flight to a silent server. Each uses a thread and a connection.
@@ -39,7 +40,7 @@ UNAWAITED_MAX = 8
 class Broadcast:
     """One release. All its requests share one deadline."""
 
-    def __init__(self, client: Client, deadline: float) -> None:
+    def __init__(self, client: Transport, deadline: float) -> None:
         self._client = client
         self._deadline = deadline
 
@@ -48,42 +49,47 @@ class Broadcast:
         token, because the server that has the lease may be unreachable. The deletions spread when
         the partition heals.
         """
-
-        def revoke_at(server: Endpoint) -> None:
-            requests = {lease: Request("DELETE", f"leases/{segment(lease)}") for lease in leases}
-            unknown = {
-                lease
-                for lease, request in requests.items()
-                if not self._send(server, request, bool, unless="lease_unknown")
-            }
-            for binding in bindings:
-                tokens = [token for token, lease in binding.tokens.items() if lease in unknown]
-                if tokens and not self._has_twin(server, binding.path, binding.entry, leases):
-                    self._end(server, binding.path, tokens)
-
-        self._on_all_servers(revoke_at)
+        self._on_all_servers(lambda server: self._revoke_at(server, leases, bindings))
 
     def has_twin(self, path: str, entry: Entry, leases: list[str]) -> bool:
         """Returns true if any server lists the same holder under a lease not in `leases`."""
-        return any(self._on_all_servers(lambda server: self._has_twin(server, path, entry, leases)))
+        found = self._on_all_servers(lambda server: self._has_twin_at(server, path, entry, leases))
+        return any(found)
 
     def end(self, path: str, token: Token, former: Iterable[Token]) -> bool:
         """Deletes a grant and its predecessors. Returns false if the grant was already gone."""
-        tokens = [*dict.fromkeys([token, *former])]
-        return any(self._on_all_servers(lambda server: self._end(server, path, tokens)[0]))
+        predecessors = [other for other in dict.fromkeys(former) if other != token]
 
-    def _has_twin(self, server: Endpoint, path: str, entry: Entry, leases: list[str]) -> bool:
+        def end_all_at(server: Endpoint) -> bool:
+            has_ended_now = self._end_at(server, path, token)
+            for predecessor in predecessors:
+                self._end_at(server, path, predecessor)
+            return has_ended_now
+
+        return any(self._on_all_servers(end_all_at))
+
+    def _revoke_at(self, server: Endpoint, leases: list[str], bindings: list[Binding]) -> None:
+        unknown = set()
+        for lease in dict.fromkeys(leases):
+            if not self._send(server, revoke_request(lease), bool, unless="lease_unknown"):
+                unknown.add(lease)
+
+        for binding in bindings:
+            tokens = [token for token, lease in binding.tokens.items() if lease in unknown]
+            if tokens and not self._has_twin_at(server, binding.path, binding.entry, leases):
+                for token in tokens:
+                    self._end_at(server, binding.path, token)
+
+    def _has_twin_at(self, server: Endpoint, path: str, entry: Entry, leases: list[str]) -> bool:
         request = Request("GET", f"{path}?include=hidden")
         listed = self._send(server, request, Entry.read, unless="not_found")
         return listed is not None and listed.owner == entry.owner and listed.lease not in leases
 
-    def _end(self, server: Endpoint, path: str, tokens: list[Token]) -> list[bool]:
-        requests = [Request("DELETE", f"{path}?token={token}") for token in tokens]
+    def _end_at(self, server: Endpoint, path: str, token: Token) -> bool:
+        request = Request("DELETE", f"{path}?token={token}")
         # A token from before a restart of all servers is stale.
-        return [
-            self._send(server, request, lambda body: body["ended"], unless="token_stale") == "now"
-            for request in requests
-        ]
+        ended = self._send(server, request, lambda body: body["ended"], unless="token_stale")
+        return ended == "now"
 
     def _send(
         self, server: Endpoint, request: Request, read: Callable[[Any], T], unless: str
@@ -108,16 +114,16 @@ class Broadcast:
             results, errors = self._round(job)
             if results:
                 return results
+
             tries.update(endpoints.known())
-            pause = endpoints.pause(tries)
+            pause = backoff(endpoints.rounds(tries))
             is_retryable = any(error.retryable for error in errors)
             if not is_retryable or time.monotonic() + pause >= self._deadline:
-                first, *others = sorted(errors, key=error_rank, reverse=True)
-                first.others = tuple(others)
-                raise first
+                raise combine(errors)
             time.sleep(pause)
 
     def _round(self, job: Callable[[Endpoint], T]) -> tuple[list[T], list[Error]]:
+        """Runs `job` once for each server, in parallel. Returns the results and the errors."""
         results: list[T] = []
         errors: list[Error] = []
 
@@ -127,8 +133,10 @@ class Broadcast:
             except Error as error:
                 errors.append(error)
 
+        # If all servers are silent, wait for all of them.
         servers = sorted(self._client.endpoints.known(), key=lambda server: server.rank)
         awaited = [server for server in servers if not server.is_silent] or servers
+
         threads = []
         for server in servers:
             work = functools.partial(run, server)
@@ -140,15 +148,19 @@ class Broadcast:
             except RuntimeError:
                 # Threads cannot be started during interpreter shutdown.
                 work()
+
         for thread in threads:
             thread.join()
-        return [*results], [*errors]
+        # The threads that were not awaited may still append to the lists.
+        return results.copy(), errors.copy()
 
 
 def _start_unawaited(server: Endpoint, work: Callable[[], None]) -> None:
+    """Starts the work for a silent server, unless too much is in flight there already."""
     server.unawaited = [thread for thread in server.unawaited if thread.is_alive()]
     if len(server.unawaited) >= UNAWAITED_MAX:
         return
+
     allow_exit = background.delay_exit()
 
     def run() -> None:

@@ -1,4 +1,4 @@
-"""Repeats failed releases in the background.
+"""Repeats failed releases in the background (protocol H12).
 
 In `cp`, a new leader restores the full TTL of every lease. So after an outage, a holder would
 otherwise wait for the lease that it has itself given up.
@@ -30,6 +30,7 @@ def is_undecided(error: Exception) -> bool:
 
 class _Pending(NamedTuple):
     release: Job
+    #: The time of `time.monotonic` at which the release is dropped.
     until: float
     is_urgent: bool
 
@@ -49,11 +50,12 @@ class Cleanup:
 
     def add(self, release: Job, until: float = math.inf, is_urgent: bool = False) -> None:
         """Repeats a release until a server responds, or until that time of the monotonic clock."""
+        pending = _Pending(release, until, is_urgent)
         with self._lock:
             if is_urgent:
-                self._pending.appendleft(_Pending(release, until, is_urgent))
+                self._pending.appendleft(pending)
             else:
-                self._pending.append(_Pending(release, until, is_urgent))
+                self._pending.append(pending)
             self._add_thread(limit=1)
 
     def _add_thread(self, limit: int) -> None:
@@ -69,14 +71,16 @@ class Cleanup:
                 self._add_thread(self._threads_max)
                 continue
 
+            # The cluster seems to be unavailable, so only the last thread keeps trying.
             with self._lock:
-                self.add(*pending)
+                self.add(pending.release, pending.until, pending.is_urgent)
                 if self._threads > 1:
                     self._threads -= 1
                     return
             time.sleep(PAUSE_MAX * random.uniform(0.5, 1))
 
     def _take_or_retire(self) -> _Pending | None:
+        """Returns the next release. If there is none, the calling thread no longer counts."""
         with self._lock:
             while self._pending:
                 pending = self._pending.popleft()
@@ -107,6 +111,7 @@ class Orphan:
 
     def __init__(self, delete: Callable[[float], object]) -> None:
         self._delete = delete
+        #: Held during a deletion, so that none is still in flight when `delete` returns.
         self._lock = threading.Lock()
         self._is_decided = False
 
@@ -114,6 +119,7 @@ class Orphan:
         """Raises an error unless a server has responded definitively, now or earlier."""
         if not self._lock.acquire(timeout=max(deadline - time.monotonic(), 0)):
             raise _still_releasing("timed_out", "")
+
         try:
             if not self._is_decided:
                 self._delete(deadline)

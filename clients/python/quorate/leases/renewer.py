@@ -1,4 +1,12 @@
-"""Keeps all leases of one client alive, in batches (protocol H1, H4 and H10)."""
+"""Keeps all leases of one client alive, in batches (protocol H1, H4 and H10).
+
+A client may have thousands of leases, so they share one thread, and many share one request. The
+thread works in *rounds*. Each round reports the leases that have expired, sends a keep-alive for
+those that are due, and queues the replacement of those that have ended and are replaceable.
+`renewal` decides what a response means for a lease.
+
+All times are readings of `clock.now`.
+"""
 
 from __future__ import annotations
 
@@ -9,93 +17,91 @@ import math
 import threading
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Callable
 
 from ..errors import Error, Refused
 from ..runtime import background
 from ..runtime.background import log
+from ..runtime.clock import now
 from ..runtime.scheduling import Job, Pool
-from ..transport.connection import Request, segment
-from ..transport.endpoints import SEARCH_TIMEOUT
-from ..transport.response import LEASE_GONE, KeepAliveResult, Reply, read_keep_alives
-from .validity import now
-
-if TYPE_CHECKING:
-    from ..client import Client
-    from .lease import Lease
+from ..transport.response import LEASE_GONE
+from ..transport.search import SEARCH_TIMEOUT
+from . import renewal
+from .requests import KeepAliveResult, find_better_server, keep_all_alive
+from .state import WAIT_MAX, LeaseState
 
 #: Maximum number of leases that a server renews in one request.
 BATCH_MAX = 1000
 #: Minimum seconds between two rounds, because each round examines all leases.
 ROUND_PAUSE = 0.05
-#: Maximum duration of one wait, in seconds. This bounds the delay of `when_lost` after a suspend.
-WAIT_MAX = 1.0
 
 
-class Keeper:
+class Renewer:
     """The thread that decides when leases are renewed, and notices when they expire.
 
     - The thread does not wait for a server. Each batch is sent from a temporary thread, and a lease
       that needs further requests continues in a pool. So a slow request delays no other lease.
     - A lease is *busy* while it is being renewed or replaced, so those steps never overlap.
-    - A lease calls the keeper while it holds its own lock, so the keeper must not do the reverse.
+    - A lease calls the renewer while it holds its own lock, so the renewer must not do the reverse.
+    - The thread runs only while there are leases.
     """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
-        #: The leases that are not lost, with the time of their next keep-alive.
-        self._due: dict[Lease, float] = {}
-        #: The leases that are lost when they expire, because they cannot be replaced.
-        self._expiring: set[Lease] = set()
-        self._busy: set[Lease] = set()
+        #: The time of the next round.
         self._wake_at = math.inf
-        #: The leases of members whose replacement is queued, with their next keep-alive.
-        self._overdue: dict[Lease, float] = {}
-        self._checks = Pool("check", 16)
-        # After a restart of the servers, a name must not wait for thousands of members.
-        self._repairs = Pool("repair", 16)
-        self._member_repairs = Pool("repair", 8)
 
-    def leases(self) -> list[Lease]:
+        #: The leases that are not lost, with the time of their next keep-alive.
+        self._due: dict[LeaseState, float] = {}
+        #: The leases that are lost when they expire, because they cannot be replaced.
+        self._expiring: set[LeaseState] = set()
+        self._busy: set[LeaseState] = set()
+        #: The leases of members whose replacement is queued, with their next keep-alive.
+        self._overdue: dict[LeaseState, float] = {}
+
+        self._checks = Pool("check", size=16)
+        # After a restart of the servers, a name must not wait for thousands of members.
+        self._repairs = Pool("repair", size=16)
+        self._member_repairs = Pool("repair", size=8)
+
+    def leases(self) -> list[LeaseState]:
+        """Returns the leases that are being kept alive."""
         with self._lock:
             return list(self._due)
 
-    def add(self, lease: Lease, due: float) -> None:
+    def add(self, lease: LeaseState, due: float) -> None:
+        """Keeps a lease alive until it is removed. Its first keep-alive is due at that time."""
         with self._lock:
-            self._thread = self._thread or background.start("keeper", self._run)
+            self._thread = self._thread or background.start("renewer", self._run)
             self._due[lease] = due
-            if not lease._is_replaceable:
+            if not lease.is_replaceable:
                 self._expiring.add(lease)
             self._wake_by(due)
 
-    def remove(self, lease: Lease) -> None:
+    def remove(self, lease: LeaseState) -> None:
         with self._lock:
             self._due.pop(lease, None)
             self._expiring.discard(lease)
             if not self._due:
+                # This lets the thread end.
                 self._wake_by(now())
 
-    def schedule(self, lease: Lease, due: float) -> None:
+    def schedule(self, lease: LeaseState, due: float) -> None:
         """Schedules the next keep-alive of a lease for no later than `due`."""
         with self._lock:
             if lease in self._due:
                 self._due[lease] = min(self._due[lease], due)
-                # `_mark_idle` wakes the keeper for a busy lease.
+                # `_mark_idle` wakes the thread for a busy lease.
                 if lease not in self._busy:
                     self._wake_by(due)
 
-    def repair(self, lease: Lease, job: Job, is_urgent: bool = False) -> None:
+    def queue_repair(self, lease: LeaseState, job: Job, is_urgent: bool = False) -> None:
         """Queues a job that replaces a lease, or restores its entries."""
-        pool = self._member_repairs if lease._is_membership else self._repairs
+        pool = self._member_repairs if lease.is_membership else self._repairs
         pool.submit(job, is_urgent)
 
-    def _wake_by(self, at: float) -> None:
-        with self._lock:
-            if at < self._wake_at:
-                self._wake_at = at
-                self._changed.notify()
+    # The rounds
 
     def _run(self) -> None:
         while True:
@@ -105,7 +111,7 @@ class Keeper:
                     return
                 self._wake_at = now() + WAIT_MAX
 
-            self._expire()
+            self._report_expired()
             self._start_due()
             self._keep_overdue_members_listed()
 
@@ -114,132 +120,123 @@ class Keeper:
                 while now() < self._wake_at:
                     self._changed.wait(self._wake_at - now())
 
-    def _expire(self) -> None:
-        """Reports expired leases, even if their keep-alives are still in flight."""
+    def _wake_by(self, at: float) -> None:
+        with self._lock:
+            if at < self._wake_at:
+                self._wake_at = at
+                self._changed.notify()
+
+    def _report_expired(self) -> None:
+        """Abandons expired leases, even if their keep-alives are still in flight."""
         at = now()
         for lease in self._expiring.copy():
-            if lease._validity.until < at + WAIT_MAX:
-                lease._notice_expiry()
-                self._wake_by(lease._validity.until)
+            if lease.validity.until < at + WAIT_MAX:
+                lease.abandon_if_expired()
+                self._wake_by(lease.validity.until)
 
     def _start_due(self) -> None:
-        with self._lock:
-            idle = self._due.copy()
-            for lease in self._busy:
-                idle.pop(lease, None)
+        """Starts renewing the leases that are due, or replacing them if they have ended."""
+        due = self._due_of_idle_leases()
         at = now()
-        first_due = min(idle.values(), default=math.inf)
+        first_due = min(due.values(), default=math.inf)
         self._wake_by(first_due)
         if first_due > at:
             return
 
-        expired = []
-        batches: dict[int, list[Lease]] = defaultdict(list)
-        for position, lease in enumerate(sorted(idle, key=idle.__getitem__)):
-            if position >= BATCH_MAX and idle[lease] > at:
-                break
-            # Leases that are nearly due come along, so that they merge into few batches.
-            if idle[lease] > at + lease._period / 2:
-                continue
-            timeout = lease._client._keep_alive_timeout(lease._validity.remaining(at))
+        ended = []
+        batches: dict[int, list[LeaseState]] = defaultdict(list)
+        for lease in _due_or_nearly_due(due, at):
+            timeout = lease.client.keep_alive_timeout(lease.validity.remaining(at))
             if timeout:
-                # A batch has one timeout, so its leases must have about the same time left.
+                # A batch has one timeout, so its leases must have about the same time left. These
+                # classes are a factor of the square root of 2 apart.
                 batches[round(2 * math.log2(timeout))].append(lease)
-            elif lease._is_replaceable and idle[lease] <= at:
-                expired.append(lease)
+            elif lease.is_replaceable and due[lease] <= at:
+                ended.append(lease)
 
         for leases in batches.values():
-            if idle[leases[0]] <= at:
+            # Leases that are only nearly due do not justify a request of their own.
+            if due[leases[0]] <= at:
                 batch = leases[:BATCH_MAX]
                 self._mark_busy(batch)
                 _start_request(functools.partial(self._renew, batch))
-        self._start_replacing(expired)
 
-    def _mark_busy(self, leases: list[Lease]) -> None:
+        self._start_replacing(ended)
+
+    def _due_of_idle_leases(self) -> dict[LeaseState, float]:
         with self._lock:
-            for lease in leases:
-                if lease in self._due:
-                    self._busy.add(lease)
-                    self._due[lease] = math.inf
+            due = self._due.copy()
+            for lease in self._busy:
+                due.pop(lease, None)
+        return due
 
-    def _mark_idle(self, lease: Lease) -> None:
-        with self._lock:
-            self._busy.discard(lease)
-            self._wake_by(self._due.get(lease, math.inf))
+    # Renewing a batch
 
-    def _finish_with(self, lease: Lease, step: Callable[[], None]) -> None:
-        """Runs the last step for a busy lease."""
+    def _renew(self, leases: list[LeaseState]) -> None:
+        """Sends one keep-alive for busy leases, and makes each of them idle in the end."""
+        client = leases[0].client
+        own_digests = [lease.bindings.digest for lease in leases]
+        timeout = max(lease.validity.until for lease in leases) - now()
         try:
-            step()
-        except Exception as error:
-            self._fail([lease], error)
-        else:
-            self._mark_idle(lease)
-
-    def _fail(self, leases: list[Lease], error: Exception) -> None:
-        level = logging.INFO if isinstance(error, Error) else logging.ERROR
-        log(level, f"{_subject(leases)} was not kept alive: {error}")
-        for lease in leases:
-            lease._retry_or_abandon(error)
-            self._mark_idle(lease)
-
-    def _renew(self, leases: list[Lease]) -> None:
-        first = leases[0]
-        digests = [lease._bound.digest for lease in leases]
-        timeout = max(lease._validity.until for lease in leases) - now()
-        try:
-            reply = _send(first._client, [lease.id for lease in leases], timeout)
+            reply = keep_all_alive(client, [lease.id for lease in leases], timeout)
             results = reply.get()
         except Exception as error:
-            return self._fail(leases, error)
+            self._fail(leases, error)
+            return
 
-        gone = []
-        for lease, digest, result in zip(leases, digests, results):
+        gone: dict[LeaseState, Refused] = {}
+        for lease, own_digest, result in zip(leases, own_digests, results):
             if isinstance(result, KeepAliveResult):
-                self._accept(lease, digest, result, reply.sent)
+                self._accept(lease, own_digest, result, reply.sent)
             elif result.code in LEASE_GONE:
-                gone.append((lease, result))
+                gone[lease] = result
             else:
                 self._fail([lease], result)
 
         # A lease that this server lacks may be alive at a better server.
-        has_moved = bool(gone) and first._find_better_server(reply, math.inf)
-        for lease, rejection in gone:
+        has_moved = bool(gone) and find_better_server(client, reply, math.inf)
+        for lease, rejection in gone.items():
             if not has_moved:
-                lease._replace_or_abandon(rejection)
+                renewal.handle_gone(lease, rejection)
             self._mark_idle(lease)
 
         # If this server is partitioned, the others hide the leases one TTL after they last heard
         # from the server. Fail over before that happens.
-        if has_moved or first._find_better_server(reply, math.inf, SEARCH_TIMEOUT):
+        if has_moved or find_better_server(client, reply, math.inf, wait_max=SEARCH_TIMEOUT):
             for lease in leases:
-                lease._keep_alive_in(0)
+                lease.keep_alive_in(0)
 
-    def _accept(self, lease: Lease, digest: int, kept: KeepAliveResult, sent: float) -> None:
-        if lease._is_confirmed_by(kept, digest):
-            self._finish_with(lease, lambda: lease._renewed(kept, sent))
-        else:
-            check = functools.partial(lease._check_and_renew, kept, sent)
-            is_urgent = not lease._is_membership
-            self._checks.submit(lambda: self._finish_with(lease, check), is_urgent)
+    def _accept(
+        self, lease: LeaseState, own_digest: int, kept: KeepAliveResult, sent: float
+    ) -> None:
+        if not renewal.needs_check(lease, kept, own_digest):
+            self._finish_with(lease, lambda: renewal.renew(lease, kept, sent))
+            return
 
-    def _start_replacing(self, leases: list[Lease]) -> None:
-        unreported = [lease for lease in leases if not lease._is_expiry_logged]
+        # The check sends requests, which must not delay the other leases of the batch.
+        check = functools.partial(renewal.check_and_renew, lease, kept, sent)
+        is_urgent = not lease.is_membership
+        self._checks.submit(lambda: self._finish_with(lease, check), is_urgent)
+
+    # Replacing leases
+
+    def _start_replacing(self, leases: list[LeaseState]) -> None:
+        unreported = [lease for lease in leases if not lease.is_expiry_logged]
         if unreported:
             log(logging.WARNING, f"{_subject(unreported)} needs a new lease")
 
         self._mark_busy(leases)
         for lease in leases:
-            lease._is_expiry_logged = True
-            if lease._is_membership:
+            lease.is_expiry_logged = True
+            if lease.is_membership:
                 with self._lock:
-                    self._overdue[lease] = now() + lease._period
-            self.repair(lease, functools.partial(self._replace, lease))
+                    self._overdue[lease] = now() + lease.period
+            self.queue_repair(lease, functools.partial(self._replace, lease))
 
-    def _replace(self, lease: Lease) -> None:
+    def _replace(self, lease: LeaseState) -> None:
         with self._lock:
             self._overdue.pop(lease, None)
-        self._finish_with(lease, lease._replace)
+        self._finish_with(lease, lambda: renewal.replace(lease))
 
     def _keep_overdue_members_listed(self) -> None:
         """Renews leases that may have survived an outage, without relying on them (protocol H2).
@@ -248,17 +245,65 @@ class Keeper:
         with self._lock:
             if min(self._overdue.values(), default=math.inf) > at:
                 return
-            leases = sorted(self._overdue, key=self._overdue.__getitem__)[:BATCH_MAX]
-            self._overdue.update({lease: at + lease._period for lease in leases})
+            leases = _earliest_first(self._overdue)[:BATCH_MAX]
+            self._overdue.update({lease: at + lease.period for lease in leases})
             ids = [lease.id for lease in leases if lease in self._due]
+            # More leases may be overdue than one batch can take.
             self._wake_by(at)
 
         def send() -> None:
             with contextlib.suppress(Error):
-                _send(leases[0]._client, ids, leases[0]._period)
+                keep_all_alive(leases[0].client, ids, leases[0].period)
 
         if ids:
             _start_request(send)
+
+    # Busy and idle leases
+
+    def _mark_busy(self, leases: list[LeaseState]) -> None:
+        with self._lock:
+            for lease in leases:
+                if lease in self._due:
+                    self._busy.add(lease)
+                    # The step that follows schedules the next keep-alive.
+                    self._due[lease] = math.inf
+
+    def _mark_idle(self, lease: LeaseState) -> None:
+        with self._lock:
+            self._busy.discard(lease)
+            self._wake_by(self._due.get(lease, math.inf))
+
+    def _finish_with(self, lease: LeaseState, step: Job) -> None:
+        """Runs the last step for a busy lease. The lease becomes idle even if the step fails."""
+        try:
+            step()
+        except Exception as error:
+            self._fail([lease], error)
+        else:
+            self._mark_idle(lease)
+
+    def _fail(self, leases: list[LeaseState], error: Exception) -> None:
+        level = logging.INFO if isinstance(error, Error) else logging.ERROR
+        log(level, f"{_subject(leases)} was not kept alive: {error}")
+        for lease in leases:
+            renewal.handle_failure(lease, error)
+            self._mark_idle(lease)
+
+
+def _due_or_nearly_due(due: dict[LeaseState, float], at: float) -> list[LeaseState]:
+    """Returns the leases to renew at the time `at`, earliest first. Leases that are due within half
+    a period come along while there is room, so that they merge into few batches."""
+    leases = []
+    for position, lease in enumerate(_earliest_first(due)):
+        if position >= BATCH_MAX and due[lease] > at:
+            break
+        if due[lease] <= at + lease.period / 2:
+            leases.append(lease)
+    return leases
+
+
+def _earliest_first(due: dict[LeaseState, float]) -> list[LeaseState]:
+    return sorted(due, key=due.__getitem__)
 
 
 def _start_request(job: Job) -> None:
@@ -269,16 +314,6 @@ def _start_request(job: Job) -> None:
         job()
 
 
-def _send(client: Client, ids: list[str], timeout: float) -> Reply[list[KeepAliveResult | Refused]]:
-    """Renews leases, and returns one result for each."""
-    if len(ids) == 1:
-        request = Request("POST", f"leases/{segment(ids[0])}/keepalive")
-        reply = client.call_keep_alive(request, KeepAliveResult.read, timeout)
-        return Reply([reply.result], reply.sent, reply.health)
-    request = Request("POST", "leases/keepalive", {"leases": ids})
-    return client.call_keep_alive(request, functools.partial(read_keep_alives, ids), timeout)
-
-
-def _subject(leases: list[Lease]) -> str:
+def _subject(leases: list[LeaseState]) -> str:
     others = f" (like {len(leases) - 1} more)" if len(leases) > 1 else ""
-    return leases[0]._subject() + others
+    return leases[0].subject() + others

@@ -1,4 +1,17 @@
-"""Restores a lease's entries and metadata, and withdraws its lost grants (protocol H2 and H4)."""
+"""Makes the registry show what the application has bound to a lease (protocol H2, H4 and H11).
+
+A binding needs repair in two cases:
+
+- Its entry is *missing*: the lease was replaced, a member was removed, or an `ap` server has lost
+  the write. The entry is written again. If another owner has the name by then, the name is lost.
+- Its entry is *outdated*: the registry has other metadata than the application's last write.
+
+A repair runs without the lease's lock, while the application may release or change the entry, and
+the renewer may replace the lease. So each repair belongs to one `lease_id`, and checks the binding
+again before and after its request.
+
+A *twin* is another process with the same owner or member id.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +19,21 @@ import contextlib
 import functools
 import logging
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import Any
 from urllib.parse import unquote
 
-from ..entries import Entry, entry_path, is_older
+from ..encoding import segment
+from ..entries import Entry, Token, entry_path, is_older
 from ..errors import Error, Refused
 from ..listing import Pages
 from ..runtime import background
 from ..runtime.background import log
-from ..transport.connection import Request, segment
-from . import ending as release
-from .bindings import Binding, digest
-from .validity import now
-
-if TYPE_CHECKING:
-    from .lease import Lease
+from ..transport.request import Request
+from . import ending
+from .bindings import Binding, Digests, digest
+from .state import LeaseState
+from .writes import put
 
 #: Maximum time for which deleting former grants may delay a loss notification, in seconds.
 WITHDRAW_TIMEOUT = 1.0
@@ -29,35 +42,36 @@ WITHDRAW_TIMEOUT = 1.0
 RESTORES_MAX = 16
 
 
-def restore_all(lease: Lease, lease_id: str, absent: list[Binding]) -> None:
+def restore_all(lease: LeaseState, lease_id: str, pending: list[Binding]) -> None:
     """Writes entries again. Stops if `lease_id` is lost, is replaced or expires."""
-    names = [binding for binding in absent if binding.is_missing_name]
-    others = [binding for binding in absent if not binding.is_missing_name]
+    names = [binding for binding in pending if binding.is_missing_name]
+    others = [binding for binding in pending if not binding.is_missing_name]
 
-    # The validity of the lease waits only for its names.
+    # The holder's deadline waits only for its names, so they come first.
     if names:
-        _restore_each(lease, lease_id, names)
-        lease._extend()
-    _restore_each(lease, lease_id, others)
+        _restore_in_batches(lease, lease_id, names)
+        lease.confirm_unless_name_missing()
+    _restore_in_batches(lease, lease_id, others)
 
 
-def _restore_each(lease: Lease, lease_id: str, bindings: list[Binding]) -> None:
+def _restore_in_batches(lease: LeaseState, lease_id: str, bindings: list[Binding]) -> None:
     for first in range(0, len(bindings), RESTORES_MAX):
-        if lease._lost or lease_id != lease.id or not lease._validity.remaining(now()):
+        if lease.loss or lease_id != lease.id or not lease.is_alive():
             return
 
         errors = _restore_concurrently(lease, lease_id, bindings[first : first + RESTORES_MAX])
         for binding, error in errors.items():
-            if error.current and lease_id == lease.id and lease._bound.has(binding):
+            # An error with a current entry means that the name has another holder.
+            if error.current and lease_id == lease.id and lease.bindings.has(binding):
                 _give_up(lease, binding, error.current, bindings)
             else:
-                level = logging.INFO if lease._client.is_transient(error) else logging.WARNING
+                level = logging.INFO if lease.client.is_transient(error) else logging.WARNING
                 log(level, f"{unquote(binding.path)} could not be restored yet: {error}")
-                lease._keep_alive_in(lease._retry_pause())
+                lease.retry_soon()
 
 
 def _restore_concurrently(
-    lease: Lease, lease_id: str, bindings: list[Binding]
+    lease: LeaseState, lease_id: str, bindings: list[Binding]
 ) -> dict[Binding, Error]:
     """Returns the errors of the entries that could not be restored."""
     errors: dict[Binding, Error] = {}
@@ -82,46 +96,117 @@ def _restore_concurrently(
     return errors
 
 
-def _give_up(lease: Lease, name: Binding, winner: Entry, bindings: list[Binding]) -> None:
-    """Gives up a name that has a new owner. If it is required, no other name will be restored."""
-    missing = [other for other in bindings if other.is_missing_name and other is not name]
-    _withdraw(lease, [name, *missing] if name.is_required else [name], winner)
-    lease._lose_entry(name, f"was taken by {winner.owner!r}")
+def restore(lease: LeaseState, binding: Binding, lease_id: str) -> None:
+    """Writes one missing or outdated entry again, unless a twin has joined later."""
+    deadline = time.monotonic() + lease.client.timeout
+
+    listed = lease.client.get(binding.path) if binding.entry.group else None
+    if listed and _is_later_twin(lease, listed, binding):
+        return
+
+    with lease.lock:
+        # The application may have released the entry in the meantime, or bound it again.
+        if not lease.bindings.has(binding) or not binding.is_pending or lease_id != lease.id:
+            return
+        # The registry's other metadata may come from a write whose response is still on its way.
+        if binding.token is not None and binding.path in lease.bindings.writing:
+            return
+        body, token = binding.body, binding.token
+
+    # Writing metadata must not bring back an entry whose deletion is a loss. The next keep-alive
+    # finds out whether the entry was deleted, or has only not reached this server.
+    if token is not None and binding.entry.name:
+        entry = _update_name(lease, lease_id, binding.path, body, token)
+        if not entry:
+            return
+    elif token is not None and binding.is_required and not listed:
+        return
+    else:
+        # All names have to be back before the servers are sure, so none waits for a reservation.
+        reserves = lease.client.mode == "cp" or not binding.entry.name
+        entry = put(lease, lease_id, binding.path, body, deadline, reserves=reserves)
+        if token is None:
+            log(logging.INFO, f"{unquote(binding.path)} was restored")
+        elif binding.is_required and entry.token != token:
+            lease.lose_entry(binding, "was removed")
+
+    _record_restored(lease, lease_id, binding, body, entry)
 
 
-def find_outdated(lease: Lease, lease_id: str) -> list[Binding]:
+def _is_later_twin(lease: LeaseState, listed: Entry, binding: Binding) -> bool:
+    """Returns true if the member has to yield, so that twins do not keep taking the membership from
+    each other. An earlier twin may be the crashed predecessor of this process."""
+    if not listed.lease or lease.is_own(listed):
+        return False
+    return not is_older(listed.token, binding.entry.token)
+
+
+def _update_name(
+    lease: LeaseState, lease_id: str, path: str, body: Mapping[str, Any], token: Token
+) -> Entry | None:
+    """Writes the metadata of one grant. Returns None if the server does not have that grant."""
+    request = Request("PUT", f"{path}?token={token}", {**body, "lease": lease_id})
+    result = lease.client.call_timed(request, Entry.read).result
+    return None if isinstance(result, Refused) else result
+
+
+def _record_restored(
+    lease: LeaseState, lease_id: str, binding: Binding, body: Mapping[str, Any], entry: Entry
+) -> None:
+    with lease.lock:
+        # This request may have overwritten metadata that another thread set in the meantime.
+        binding.is_outdated = binding.body is not body
+        binding.tokens[entry.token] = lease_id
+        if lease.bindings.has(binding) and lease_id == lease.id:
+            lease.bindings.set_grant(binding, entry)
+        if lease.bindings.get(binding.path):
+            return
+
+    # The entry was released while the request was in flight, so delete it again.
+    with contextlib.suppress(Error):
+        ending.delete(lease, entry)
+
+
+def find_outdated(lease: LeaseState, lease_id: str) -> list[Binding]:
     """Marks and returns the bindings whose grant has another revision than their last write."""
     try:
-        listed = list(Pages(lease._client, f"leases/{segment(lease_id)}?", "entries", warns=False))
+        listed = list(Pages(lease.client, f"leases/{segment(lease_id)}?", "entries", warns=False))
     except Error as error:
-        log(logging.INFO, f"The metadata of {lease._subject()} could not be checked: {error}")
+        log(logging.INFO, f"The metadata of {lease.subject()} could not be checked: {error}")
         return []
 
     # The list may come from another server than the keep-alive, so it gets its own digest.
-    shown = 0
+    listed_digest = 0
     for entry in listed:
-        shown ^= digest(entry.revision)
+        listed_digest ^= digest(entry.revision)
 
     outdated = []
-    with lease._lock:
-        by_token = lease._bound.by_token()
+    with lease.lock:
+        by_token = lease.bindings.by_token()
         for entry in listed:
             binding = by_token.get(str(entry.token))
             if binding and binding.revision != entry.revision:
                 binding.is_outdated = True
                 outdated.append(binding)
         if not outdated:
-            lease._bound.checked_meta = shown, lease._bound.meta_digest
+            lease.bindings.checked_meta = Digests(listed_digest, lease.bindings.meta_digest)
     return outdated
 
 
-def _withdraw(lease: Lease, names: list[Binding], winner: Entry) -> None:
-    """Deletes the former grants of names that this lease is about to lose.
+def _give_up(lease: LeaseState, name: Binding, winner: Entry, bindings: list[Binding]) -> None:
+    """Gives up a name that has a new owner. If it is required, no other name will be restored."""
+    lost = [name]
+    if name.is_required:
+        lost += [other for other in bindings if other.is_missing_name and other is not name]
 
-    The grants may still exist on the other side of a partition, and would win against the new
-    holders when it heals. This runs before the loss is reported, because the `on_lost` callback
-    may terminate the process.
-    """
+    # The loss is reported last, because the `on_lost` callback may terminate the process.
+    _withdraw(lease, lost, winner)
+    lease.lose_entry(name, f"was taken by {winner.owner!r}")
+
+
+def _withdraw(lease: LeaseState, names: list[Binding], winner: Entry) -> None:
+    """Deletes the former grants of names that this lease is about to lose. They may still exist on
+    the other side of a partition, and would win against the new holders when it heals."""
     deadline = time.monotonic() + WITHDRAW_TIMEOUT
     for binding in names:
         if time.monotonic() >= deadline:
@@ -131,69 +216,18 @@ def _withdraw(lease: Lease, names: list[Binding], winner: Entry) -> None:
             _end_grant(lease, binding.entry, current, deadline)
         except Error:
             attempt = functools.partial(_end_grant, lease, binding.entry, None)
-            release.delete_later(lease, binding.entry, attempt)
+            ending.delete_later(lease, binding.entry, attempt)
 
 
-def _end_grant(lease: Lease, entry: Entry, current: Entry | None, deadline: float) -> None:
+def _end_grant(lease: LeaseState, entry: Entry, current: Entry | None, deadline: float) -> None:
     """Deletes an abandoned grant. `current` is the entry that the registry lists, if known."""
     path = entry_path(entry)
-    current = current or lease._client.get(path, deadline - time.monotonic())
+    current = current or lease.client.get(path, deadline - time.monotonic())
+
     # Deleting by fencing token deletes all grants of the owner, including newer grants and
     # those of a twin.
-    is_twin = current and current.owner == entry.owner and not lease._is_own(current)
-    binding = lease._bound.by_path.get(path)
+    is_twin = current and current.owner == entry.owner and not lease.is_own(current)
+    binding = lease.bindings.get(path)
     is_bound_again = binding and binding.entry is not entry
     if not is_twin and not is_bound_again:
-        lease._client.end(path, entry.token, deadline - time.monotonic())
-
-
-def restore(lease: Lease, binding: Binding, lease_id: str) -> None:
-    """Restores an entry, unless a twin has joined later.
-
-    Without that exception, twins would keep taking the membership from each other. An earlier
-    twin is overwritten, because it may be the crashed predecessor of this process.
-    """
-    deadline = time.monotonic() + lease._client.timeout
-    listed = lease._client.get(binding.path) if binding.entry.group else None
-    if listed and listed.lease and not lease._is_own(listed):
-        if not is_older(listed.token, binding.entry.token):
-            return
-
-    with lease._lock:
-        # The user may have released the entry in the meantime, or bound it again.
-        if not lease._bound.has(binding) or not binding.is_pending or lease_id != lease.id:
-            return
-        # The registry's other metadata may come from a write whose response is still on its way.
-        if binding.token is not None and binding.path in lease._bound.writing:
-            return
-        body, token = binding.body, binding.token
-
-    # Writing metadata must not bring back an entry whose deletion is a loss. The next keep-alive
-    # finds out whether the entry was deleted, or has only not reached this server.
-    if token is not None and binding.entry.name:
-        request = Request("PUT", f"{binding.path}?token={token}", {**body, "lease": lease_id})
-        entry = lease._client.call_timed(request, Entry.read).result
-        if isinstance(entry, Refused):
-            return
-    elif token is not None and binding.is_required and not listed:
-        return
-    else:
-        # All names have to be back before the servers are sure, so none waits for a reservation.
-        reserves = lease._client.mode == "cp" or not binding.entry.name
-        entry = lease._put(binding.path, body, lease_id, deadline - time.monotonic(), reserves)
-        if token is None:
-            log(logging.INFO, f"{unquote(binding.path)} was restored")
-        elif binding.is_required and entry.token != token:
-            lease._lose_entry(binding, "was removed")
-
-    with lease._lock:
-        # This request may have overwritten metadata that another thread set in the meantime.
-        binding.is_outdated = binding.body is not body
-        binding.tokens[entry.token] = lease_id
-        if lease._bound.has(binding) and lease_id == lease.id:
-            lease._bound.set_grant(binding, entry)
-        if binding.path in lease._bound.by_path:
-            return
-    # The entry was released while the request was in flight, so delete it again.
-    with contextlib.suppress(Error):
-        release.delete(lease, entry)
+        lease.client.end(path, entry.token, deadline - time.monotonic())

@@ -1,52 +1,70 @@
-"""Tracks how long the client may rely on a lease. Callers pass in the current time.
+"""The holder's deadline: how long the client may rely on a lease. Callers pass in the time.
 
 The server keeps a lease's entries for at least `expires_in` after the last acknowledged keep-alive
-was *sent*. The client therefore measures from the send time. It subtracts a safety margin, because
-its clock may run slower than the server's.
+was *sent* (protocol C5). The client therefore measures from the send time, and not from the
+response, which may have been delayed. It also subtracts a safety margin, because its clock may run
+slower than the server's.
+
+For example, with a TTL of 10 s, a keep-alive is sent at 4 s and acknowledged at 7 s. The holder
+stops at 13 s, and the server frees the entries at 14 s at the earliest.
+
+All times are in seconds, and are readings of `clock.now`.
 """
 
 from __future__ import annotations
 
-import sys
-import time
-
 #: The fraction of `expires_in` that the client relies on, which allows for 10% of clock drift.
 TRUSTED = 0.9
-#: The number of keep-alives per TTL, chosen so that one or two can be lost.
-KEEP_ALIVES = 3
-#: Maximum seconds between keep-alives, which bounds the time to notice a deleted name.
-KEEP_ALIVE_PERIOD_MAX = 5.0
-
-
-def now() -> float:
-    """Returns the time in seconds, on a clock that keeps running while the machine is suspended."""
-    if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    if sys.platform == "darwin":
-        # On macOS, time.monotonic() stops during sleep.
-        return time.clock_gettime(time.CLOCK_MONOTONIC)
-    return time.monotonic()
 
 
 class Validity:
-    """The validity of one lease. Expiry is permanent, because the holder may have acted on it."""
+    """The deadlines of one lease id. These rules always hold:
 
-    def __init__(self, sent: float, expires_in: float) -> None:
+    - `until` never moves backwards, and only an acknowledged keep-alive moves it forwards.
+    - Once `remaining` has returned 0, it always does, even after a late acknowledgement. The holder
+      may already have acted on the expiry.
+    - `confirmed_until` is a value that `until` has had, for this lease or one that it has replaced.
+      So the application never relies on more time than a server has granted.
+    - A lease is replaced only after it has ended, so the client never relies on two at a time.
+    """
+
+    def __init__(
+        self, sent: float, expires_in: float, inherited_until: float | None = None
+    ) -> None:
+        #: The send time of the last acknowledged keep-alive, or of the request for the lease.
         self.sent = sent
+        #: The time until which the lease is alive, whichever entries are bound to it.
         self.until = sent + TRUSTED * expires_in
+        #: The time until which the lease also holds all its names, and `Lease.valid` is true. It
+        #: stays behind `until` while a name has to be restored.
+        self.confirmed_until = self.until if inherited_until is None else inherited_until
+        self._first_confirmed_until = self.confirmed_until
         self._is_over = False
+
+    def remaining(self, at: float) -> float:
+        """Returns the seconds that the lease has left at the time `at`, without another keep-alive.
+        If there are none, this call ends the lease permanently."""
+        if at >= self.until:
+            self._is_over = True
+        return 0.0 if self._is_over else self.until - at
 
     def renew(self, sent: float, expires_in: float) -> None:
         """Records the acknowledgement of a keep-alive that was sent at the time `sent`."""
         self.until = max(self.until, sent + TRUSTED * expires_in)
         self.sent = max(self.sent, sent)
 
+    def confirm(self) -> None:
+        """Lets the application rely on `until`, because the lease holds all its names."""
+        is_ahead = self.confirmed_until > max(self.until, self._first_confirmed_until)
+        assert not is_ahead, "the application has relied on more time than a server has granted"
+        self.confirmed_until = self.until
+
     def end(self) -> None:
-        """Invalidates the lease, for example because a server does not know it."""
+        """Ends the lease early, for example because a server does not know it."""
         self._is_over = True
 
-    def remaining(self, at: float) -> float:
-        """Returns the number of seconds left at the time `at`, without another keep-alive."""
-        if at >= self.until:
-            self._is_over = True
-        return 0.0 if self._is_over else self.until - at
+    def successor(self, sent: float, expires_in: float) -> Validity:
+        """Returns the validity of a lease that replaces this one. The new lease holds none of the
+        names yet, so the application's deadline stays where it is."""
+        assert self._is_over, "a lease was replaced while the client still relied on it"
+        return Validity(sent, expires_in, inherited_until=self.confirmed_until)

@@ -1,4 +1,8 @@
-"""Local FIFO queues that limit how many threads or tasks do the same thing at a time."""
+"""Limits how many threads or tasks of this process try to acquire something at a time.
+
+Thousands of tasks may wait for the same semaphore. Only the first few of them need to queue in the
+registry, and the others wait in a local FIFO queue, where they cost the servers nothing.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +11,21 @@ import threading
 from collections.abc import Hashable
 
 from ..aio import Signal
+from ..runtime.scheduling import Pool
+from ..session import POOL_SIZE
 
 #: The slots that have entered and not left, oldest first. Empty queues are removed.
 _queues: dict[Hashable, list[Slot]] = {}
 #: One lock for each process id, because a lock may be inherited in the locked state by a fork.
 _locks: dict[int, threading.RLock] = {}
+
+
+class AcquisitionPool(Pool):
+    """The threads that acquire names and permits for the `async with` blocks of one client. An
+    acquisition that has to wait detaches its thread, so that it does not hold up the others."""
+
+    def __init__(self) -> None:
+        super().__init__("block", POOL_SIZE)
 
 
 class Slot:
@@ -25,6 +39,7 @@ class Slot:
         self.admitted = Signal()
 
     def enter(self) -> None:
+        """Joins the back of the queue. `admitted` is set once this slot is among the first."""
         with self._lock:
             queue = _queues.setdefault(self._key, [])
             queue.append(self)
@@ -32,11 +47,13 @@ class Slot:
                 self.admitted.set()
 
     def close(self) -> None:
-        """Leaves the queue. This is safe to repeat, and if a signal has interrupted `enter`."""
+        """Leaves the queue. This is idempotent, and works if a signal has interrupted `enter`."""
         with self._lock:
             queue = _queues.get(self._key, [])
             if self in queue:
                 queue.remove(self)
+
+            # At most one slot has moved up among the admitted ones.
             if len(queue) >= self._capacity:
                 queue[self._capacity - 1].admitted.set()
             if not queue:

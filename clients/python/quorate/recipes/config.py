@@ -1,4 +1,8 @@
-"""Shared configuration: a JSON object in the metadata of a name that has no lease."""
+"""Shared configuration: a JSON object in the metadata of a name that has no lease.
+
+An update is a compare-and-set loop. It reads the value, computes a new one, and writes that on the
+condition that the entry's revision has not changed. After a conflict, it starts over.
+"""
 
 from __future__ import annotations
 
@@ -7,16 +11,15 @@ import logging
 import random
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Callable
+from typing import Any, Callable
 
 from .. import aio
-from ..entries import Entry, Meta
+from ..entries import Entry, Meta, name_path
 from ..errors import Error, Incompatible, NotApplied
 from ..runtime.background import log
+from ..session import Session
+from ..transport.request import register_without_lease
 from ..watches.view import View
-
-if TYPE_CHECKING:
-    from ..client import Client
 
 #: The first and the longest backoff between two attempts of an update, in seconds.
 BACKOFF_MIN = 0.01
@@ -26,7 +29,7 @@ BACKOFF_MAX = 0.25
 class Config:
     """A value that many processes read, update and watch. It is thread-safe."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Session, name: str) -> None:
         self.name = name
         self._client = client
 
@@ -35,7 +38,7 @@ class Config:
 
     def get(self) -> Meta | None:
         """Reads the value from the registry. Returns None if there is no value."""
-        entry = self._client.whereis(self.name)
+        entry = self._client.get(name_path(self.name))
         return entry.meta if entry else None
 
     def update(
@@ -53,6 +56,7 @@ class Config:
         """
         if self._client.mode != "cp":
             raise ValueError("compare-and-set is not atomic in 'ap': use a client with mode='cp'")
+
         deadline = time.monotonic() + timeout
         backoff = BACKOFF_MIN
         while True:
@@ -61,7 +65,9 @@ class Config:
             except Error as error:
                 self._back_off_or_raise(error, backoff, deadline)
             else:
-                value = change(copy.deepcopy(dict(entry.meta if entry else default or {})))
+                # `change` may modify its argument. Its own errors must not cause a retry.
+                current = entry.meta if entry else default or {}
+                value = change(copy.deepcopy(dict(current)))
                 try:
                     return self._write(entry, value, deadline).meta
                 except Error as error:
@@ -70,37 +76,43 @@ class Config:
 
     def watch(self) -> ConfigWatch:
         """Returns a local copy of the value that stays current."""
-        return ConfigWatch(self._client.view(names=[self.name]))
+        return ConfigWatch(View(self._client, [("name", self.name)]))
 
     def _read(self, deadline: float) -> Entry | None:
-        entry = self._client.whereis(self.name, timeout=deadline - time.monotonic())
+        entry = self._client.get(name_path(self.name), timeout=deadline - time.monotonic())
         if entry and entry.lease:
             title = f"{entry.owner!r} holds the name {self.name!r} with a lease."
             raise Incompatible("name_leased", title, "Use another name for the configuration.")
         return entry
 
     def _write(self, entry: Entry | None, value: Meta, deadline: float) -> Entry:
+        """Writes the value if the registry still has `entry`, or still has no entry."""
         if not isinstance(value, Mapping):
             raise TypeError(f"the function must return the new dictionary, not {type(value)}")
         if time.monotonic() >= deadline:
             raise NotApplied("timed_out", "No time was left for the write.", retryable=True)
-        return self._client.register(
+
+        request = register_without_lease(
             self.name,
             entry.owner if entry else "config",
             meta=value,
             if_match=entry.revision if entry else None,
             if_absent=not entry,
-            timeout=deadline - time.monotonic(),
         )
+        return self._client.call(request, Entry.read, deadline - time.monotonic())
 
     def _back_off_or_raise(self, error: Error, backoff: float, deadline: float) -> None:
-        is_conflict = error.code in ("revision_stale", "name_exists")
         # After an unknown outcome, another attempt could apply the function to its own result.
-        if error.outcome == "unknown" or not (is_conflict or self._client.is_transient(error)):
+        if error.outcome == "unknown":
             raise error
+        is_conflict = error.code in ("revision_stale", "name_exists")
+        if not is_conflict and not self._client.is_transient(error):
+            raise error
+
         if time.monotonic() + backoff >= deadline:
             title = f"{self!r} was not updated in time. Try again, or raise the timeout."
             raise NotApplied("timed_out", title, str(error), retryable=True) from error
+
         if not is_conflict:
             log(logging.WARNING, f"{self!r} is retrying an update: {error}")
         time.sleep(random.uniform(0, backoff))

@@ -1,4 +1,9 @@
-"""Leader election: candidates compete for one name, and its holder is the leader."""
+"""Leader election: candidates compete for one name, and its holder is the leader.
+
+A candidate creates a lease, and tries to register the name with it. If the name is taken, the
+candidate revokes its lease, watches the name until it may be free, and tries again. So a waiting
+candidate holds nothing in the registry.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +11,24 @@ import logging
 import math
 import random
 import time
-from typing import TYPE_CHECKING, Callable
+from typing import Callable
 
 from ..aio import Block, Stop
-from ..entries import Entry, Meta, Token, copy_meta, name_path
+from ..entries import Entry, Event, Meta, Token, copy_meta, name_path
 from ..errors import Error, LeaseLost, Refused
+from ..leases.bindings import Binding
 from ..leases.block import LeaseBlock, acquire_or_release
 from ..leases.lease import Lease
 from ..runtime.background import log
-
-if TYPE_CHECKING:
-    from ..client import Client
-    from ..leases.bindings import Binding
+from ..session import Session
+from ..watches.watch import Watch
+from .admission import AcquisitionPool
 
 #: A candidate logs the reason after it has waited for this many seconds.
 SILENT_MAX = 1.0
+#: The bounds of the pause after an attempt that no server could serve, in seconds.
+RETRY_MIN = 0.1
+RETRY_MAX = 0.4
 #: Maximum time that a holder needs to restore its name after all `ap` servers restart, in seconds.
 RETURN_MAX = 7.0
 
@@ -28,12 +36,13 @@ RETURN_MAX = 7.0
 class Leader(Lease):
     """The lease of a process that holds a name."""
 
-    _binding: Binding
+    #: The lease's record of the name, which `Election` sets. It is internal to this package.
+    binding: Binding
 
     @property
     def entry(self) -> Entry:
         """The entry of the name."""
-        return self._binding.entry
+        return self.binding.entry
 
     @property
     def token(self) -> Token:
@@ -52,7 +61,7 @@ class Election(LeaseBlock[Leader]):
 
     def __init__(
         self,
-        client: Client,
+        client: Session,
         name: str,
         owner: str,
         ttl: float,
@@ -81,15 +90,52 @@ class Election(LeaseBlock[Leader]):
         return acquire_or_release(lambda stop: self._campaign(stop, timeout), Stop(), self._on_lost)
 
     async def _start_acquiring(self, block: Block[Leader]) -> None:
-        block.start(self._campaign, self._client._resources.get().acquisitions)
+        block.start(self._campaign, self._client.shared(AcquisitionPool))
+
+    def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        log_at = time.monotonic() + SILENT_MAX
+        logged_code = ""
+        reason = ""
+
+        while not stop.wait():
+            try:
+                # A timeout of 0 still allows one attempt.
+                return self._try(stop, deadline if timeout else math.inf)
+            except Error as raised:
+                error = raised
+
+            # Only a taken name or an outage is worth waiting for, and that may take long.
+            self._client.check_open()
+            if not error.current and not self._client.is_transient(error):
+                raise error
+            self._client.shared(AcquisitionPool).detach()
+
+            reason = f"{error.current.owner!r} has the name" if error.current else str(error)
+            is_silent = time.monotonic() < log_at
+            if not is_silent and error.code != logged_code:
+                logged_code = error.code
+                log(logging.WARNING, f"{self!r} is waiting: {reason}")
+
+            if isinstance(error, Refused) and error.current:
+                # The attempt at `log_at` finds out the reason that is then logged.
+                retry_at = log_at if is_silent else math.inf
+                self._wait_until_free(stop, error.position, retry_at, deadline)
+            else:
+                stop.wait(min(random.uniform(RETRY_MIN, RETRY_MAX), deadline - time.monotonic()))
+
+            if time.monotonic() >= deadline:
+                break
+        raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
 
     def _try(self, stop: Stop, deadline: float) -> Leader:
+        """Makes one attempt to register the name, with a new lease."""
         leader = Leader(self._client, self._ttl, deadline - time.monotonic(), stop)
         try:
             # In `ap`, a short timeout would make the server skip the reservation (protocol A16).
             timeout = math.inf if self._client.mode == "ap" else deadline - time.monotonic()
             leader.register(self.name, self.owner, meta=self._meta, required=True, timeout=timeout)
-            leader._binding = leader._bound.by_path[name_path(self.name)]
+            leader.binding = leader.state.bindings.by_path[name_path(self.name)]
             leader.check()
         except BaseException:
             # The name may have been granted despite the error, so revoke the lease.
@@ -98,65 +144,63 @@ class Election(LeaseBlock[Leader]):
             raise
         return leader
 
-    def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        log_at = time.monotonic() + SILENT_MAX
-        logged_code, reason = "", ""
-        while not stop.wait():
-            try:
-                # A timeout of 0 still allows one attempt.
-                return self._try(stop, deadline if timeout else math.inf)
-            except Error as raised:
-                error = raised
-            self._client._check_open()
-            if not error.current and not self._client.is_transient(error):
-                raise error
-            self._client._resources.get().acquisitions.detach()
-            reason = f"{error.current.owner!r} has the name" if error.current else str(error)
-            is_silent = time.monotonic() < log_at
-            if not is_silent and error.code != logged_code:
-                logged_code = error.code
-                log(logging.WARNING, f"{self!r} is waiting: {reason}")
-            if isinstance(error, Refused) and error.current:
-                retry_at = log_at if is_silent else math.inf
-                self._wait_until_free(stop, error.position, retry_at, deadline)
-            else:
-                stop.wait(min(random.uniform(0.1, 0.4), deadline - time.monotonic()))
-            if time.monotonic() >= deadline:
-                break
-        raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
-
     def _wait_until_free(
         self, stop: Stop, position: str | None, retry_at: float, deadline: float
     ) -> None:
         """Waits until the name may be free, but no longer than `deadline`. Also returns at
-        `retry_at`, unless the servers may have restarted.
+        `retry_at`, unless the servers may have restarted. `position` is that of the rejection.
         """
-        # In `ap`, resuming from a position may only produce a `resync`, so read the state instead.
-        is_ap = self._client.mode == "ap"
-        position = None if is_ap else position
-        watch = self._client.watch(names=[self.name], initial=is_ap, position=position)
-        is_listed, is_sure, has_missed = False, True, False
-        with stop.closes(watch):
-            while not stop.wait():
-                event = watch.next(min(retry_at, deadline) - time.monotonic())
-                if not event:
-                    return
-                is_listed |= bool(event.entries)
-                if any(change.kind == "ended" for change in event.changes):
-                    return
-                if event.kind in ("sure", "unsure"):
-                    is_sure = event.kind == "sure"
-                elif event.kind == "stalled" and is_ap:
-                    # Do not try to register now. The request would wait for the servers to return,
-                    # and could take the name before its holder has restored it.
-                    watch._resync()
-                elif event.kind == "resync":
-                    if not is_ap:
-                        return
-                    is_listed, has_missed, retry_at = False, True, math.inf
-                elif event.kind == "synced" and not is_listed:
-                    if is_sure or not has_missed:
-                        return
-                    # All servers may have restarted. A live holder should get its name back.
-                    retry_at = time.monotonic() + RETURN_MAX
+        self._client.check_open()
+        filters = [("name", self.name)]
+
+        if self._client.mode == "cp":
+            watch = Watch(self._client, filters, initial=False, position=position)
+            with stop.closes(watch):
+                _wait_in_cp(watch, stop, min(retry_at, deadline))
+        else:
+            # In `ap`, resuming from a position may only produce a `resync`, so read the state.
+            watch = Watch(self._client, filters, initial=True, position=None)
+            with stop.closes(watch):
+                _wait_in_ap(watch, stop, retry_at, deadline)
+
+
+def _wait_in_cp(watch: Watch, stop: Stop, until: float) -> None:
+    """Waits until the name is deleted, or until its deletion may have been missed."""
+    while not stop.wait():
+        event = watch.next(until - time.monotonic())
+        if not event or event.kind == "resync" or _has_ended(event):
+            return
+
+
+def _wait_in_ap(watch: Watch, stop: Stop, retry_at: float, deadline: float) -> None:
+    """Waits until the name is deleted, or is absent from a state that can be trusted."""
+    is_listed = False
+    is_sure = True
+    has_missed_changes = False
+
+    while not stop.wait():
+        event = watch.next(min(retry_at, deadline) - time.monotonic())
+        if not event or _has_ended(event):
+            return
+        is_listed |= bool(event.entries)
+
+        if event.kind in ("sure", "unsure"):
+            is_sure = event.kind == "sure"
+        elif event.kind == "stalled":
+            # Do not try to register now. The request would wait for the servers to return, and
+            # could take the name before its holder has restored it.
+            watch.resync()
+        elif event.kind == "resync":
+            # The state that follows decides when to try again.
+            is_listed = False
+            has_missed_changes = True
+            retry_at = math.inf
+        elif event.kind == "synced" and not is_listed:
+            if is_sure or not has_missed_changes:
+                return
+            # All servers may have restarted. A live holder should get its name back.
+            retry_at = time.monotonic() + RETURN_MAX
+
+
+def _has_ended(event: Event) -> bool:
+    return any(change.kind == "ended" for change in event.changes)

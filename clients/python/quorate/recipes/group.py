@@ -1,4 +1,12 @@
-"""Joining, listing and watching groups."""
+"""Joining, listing and watching groups.
+
+Each membership has a lease of its own, which is replaced if it expires. Once the first join has
+succeeded, that lease keeps the member in the group. So this module deals with the time before:
+
+- In an event loop, the first join has to wait for `async with`, which runs it in a thread.
+- In `ap`, a first join that finds no server is retried in the background (protocol H2).
+- The application may change the metadata or close the membership while that join is in flight.
+"""
 
 from __future__ import annotations
 
@@ -7,36 +15,33 @@ import math
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Callable
+from typing import Callable
 
 from .. import aio
+from ..encoding import segment
 from ..entries import Entry, Meta, copy_meta, entry_path
 from ..errors import Error, NotApplied
-from ..leases import ending as release
-from ..leases import repair as recovery
-from ..leases.bindings import Binding
-from ..leases.lease import RETRY_MAX, Lease
-from ..leases.losses import closed
+from ..leases import ending, losses, repair
+from ..leases.lease import Lease
+from ..leases.renewer import Renewer
+from ..leases.state import RETRY_MAX, LeaseState
 from ..listing import Listing, Pages
 from ..runtime.background import log
 from ..runtime.interruptions import ExitGuard, guarded
-from ..runtime.scheduling import call_later
-from ..transport.connection import segment
-
-if TYPE_CHECKING:
-    from ..client import Client
-    from ..watches.view import View
+from ..runtime.scheduling import CircuitBreaker, Pool, call_later
+from ..session import POOL_SIZE, Session
+from ..watches.view import View
 
 #: In an event loop, a membership logs a warning unless its block starts within this many seconds.
 UNUSED_MAX = 1.0
-#: How often `wait_joined` checks the membership, in seconds.
+#: The seconds between two checks of `wait_joined`.
 POLL_PERIOD = 0.1
 
 
 class Group:
     """A handle for a group. Listing and watching do not require a membership."""
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Session, name: str) -> None:
         self.name = name
         self._client = client
 
@@ -62,7 +67,17 @@ class Group:
 
     def watch(self) -> View:
         """Returns a view that yields the current members, and the newest list after changes."""
-        return self._client.view(groups=[self.name])
+        return View(self._client, [("group", self.name)])
+
+
+class _Joins:
+    """The objects that all first joins of one client share."""
+
+    def __init__(self) -> None:
+        #: Runs the first attempts of `async with` blocks.
+        self.first_attempts = Pool("block", POOL_SIZE)
+        self.retries = Pool("join", POOL_SIZE)
+        self.breaker = CircuitBreaker(POOL_SIZE)
 
 
 class Membership:
@@ -73,13 +88,15 @@ class Membership:
     """
 
     def __init__(
-        self, client: Client, group: str, member: str, meta: Meta | None, ttl: float
+        self, client: Session, group: str, member: str, meta: Meta | None, ttl: float
     ) -> None:
+        """Joins the group, unless an event loop is running in this thread."""
         self.group = group
         self.member = member
         self._client = client
         self._meta = copy_meta(meta)
         self._ttl = ttl
+
         self._is_started = False
         self._is_closed = False
         self._lease: _MemberLease | None = None
@@ -89,8 +106,9 @@ class Membership:
         self._error: Error | None = None
         #: Ensures that metadata which is set during the first join is not dropped.
         self._lock = threading.Lock()
+
         self._block: aio.Block[Membership] | None = None
-        self._exit_guard = ExitGuard()
+        self.exit_guard = ExitGuard()
 
         loop = aio.running_loop()
         if loop:
@@ -106,6 +124,12 @@ class Membership:
         """True while a keep-alive has confirmed in time that this process is in the group."""
         return bool(self._lease and self._entry and self._lease.holds(self._entry))
 
+    @property
+    def last_entry(self) -> Entry | None:
+        """The entry of the latest join or rejoin, if any. It may since have been removed."""
+        bindings = self._lease.state.bindings.all() if self._lease else []
+        return bindings[0].entry if bindings else None
+
     def wait_joined(self, timeout: float | None = None) -> bool:
         """Waits until the member has joined. Returns false after `timeout` seconds or `close`.
         Raises the error if the registry has rejected a join in the background."""
@@ -114,8 +138,9 @@ class Membership:
             error = self._error
             if error and not self._can_retry(error):
                 raise error
+
             left = deadline - time.monotonic()
-            if self._is_closed or self._client._is_closed or left <= 0:
+            if self._is_closed or self._client.is_closed or left <= 0:
                 return False
             time.sleep(min(left, POLL_PERIOD))
         return True
@@ -127,10 +152,12 @@ class Membership:
         rejects it, this method raises an error and keeps the previous metadata.
         """
         if self._is_closed:
-            raise closed()
+            raise losses.closed()
+
         with self._lock:
             self._meta = copy_meta(meta)
             lease, entry = self._lease, self._entry
+        # Until the first join has succeeded, that join picks up the new metadata.
         if lease and entry:
             lease.set_meta(entry, meta)
 
@@ -140,14 +167,22 @@ class Membership:
         if self._lease:
             self._lease.close()
 
+    def close_later(self, done: Callable[[], object]) -> None:
+        """Like `close`, but does not wait. Calls `done` once `close` would have returned."""
+        self._is_closed = True
+        if self._lease:
+            self._lease.close_later(done)
+        else:
+            done()
+
     def __enter__(self) -> Membership:
-        self._exit_guard.arm(lambda: self._close_later(lambda: None))
+        self.exit_guard.arm(lambda: self.close_later(lambda: None))
         return self._start()
 
     @guarded
     def __exit__(self, *_: object) -> None:
         self.close()
-        self._exit_guard.disarm()
+        self.exit_guard.disarm()
 
     async def __aenter__(self) -> Membership:
         if self._block:
@@ -155,22 +190,16 @@ class Membership:
         queued_at = time.monotonic()
 
         def join(stop: aio.Stop) -> Membership:
+            # The task may have been cancelled while this job was queued.
             return self if stop.wait() else self._start(queued_at)
 
         self._block = aio.Block()
-        self._block.start(join, self._client._resources.get().joins)
+        self._block.start(join, self._client.shared(_Joins).first_attempts)
         return await self._block.enter()
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         if self._block:
             await self._block.exit(error)
-
-    def _close_later(self, done: Callable[[], object]) -> None:
-        self._is_closed = True
-        if self._lease:
-            self._lease._close_later(done)
-        else:
-            done()
 
     def _warn_if_unused(self) -> None:
         if not self._is_started and not self._is_closed and not self._block:
@@ -178,17 +207,21 @@ class Membership:
             log(logging.WARNING, f"{self!r} has not joined: {advice}")
 
     def _start(self, queued_at: float = math.inf) -> Membership:
+        """Makes the first attempt to join, unless it was already made."""
         if self._is_closed:
             raise RuntimeError("this membership is closed: call join() for each block")
-        if not self._is_started:
-            self._is_started = True
-            try:
-                self._join_now_or_later(queued_at)
-            except BaseException:
-                self._is_closed = True
-                if self._lease:
-                    self._lease.close(timeout=0)
-                raise
+        if self._is_started:
+            return self
+
+        self._is_started = True
+        try:
+            self._join_now_or_later(queued_at)
+        except BaseException:
+            # The join may have been applied despite the error, so revoke the lease.
+            self._is_closed = True
+            if self._lease:
+                self._lease.close(timeout=0)
+            raise
         return self
 
     def _join_now_or_later(self, queued_at: float) -> None:
@@ -201,9 +234,11 @@ class Membership:
             self._queue_retry()
 
     def _join_unless_outage(self, queued_at: float) -> None:
-        breaker = self._client._resources.get().join_breaker
+        # In an outage, thousands of queued joins must not time out one after another.
+        breaker = self._client.shared(_Joins).breaker
         if cause := breaker.outage_since(queued_at):
             raise NotApplied(cause.code, cause.title, cause.detail, cause.endpoint, retryable=True)
+
         try:
             self._join()
         except Error as error:
@@ -211,16 +246,34 @@ class Membership:
             raise
         breaker.record(None)
 
+    def _join(self) -> None:
+        # All attempts share one lease, so that `close` also undoes a join whose response was lost.
+        self._lease = self._lease or _MemberLease(self._client, self._ttl)
+
+        # Join again if `set_meta` was called during the request.
+        while not self._entry and not self._is_closed:
+            meta = self._meta
+            entry = self._lease.join(self.group, self.member, meta=meta)
+            with self._lock:
+                if meta is self._meta:
+                    self._entry = entry
+                    self._error = None
+
+        # A concurrent `close` may have missed the lease or its entry.
+        if self._is_closed:
+            self._lease.abandon(losses.closed())
+            ending.revoke(self._lease.state)
+
     def _can_retry(self, error: Error) -> bool:
         # A lease whose creation had an unknown outcome expires with nothing bound to it.
         return self._client.is_transient(error) or error.outcome == "unknown"
 
     def _queue_retry(self) -> None:
-        self._client._resources.get().join_retries.submit(self._retry)
+        self._client.shared(_Joins).retries.submit(self._retry)
 
     def _retry(self) -> None:
         """Retries even after a rejection, because an operator may still fix the permissions."""
-        if self._is_closed or self._client._is_closed:
+        if self._is_closed or self._client.is_closed:
             return
         try:
             self._join()
@@ -229,51 +282,42 @@ class Membership:
             call_later(RETRY_MAX * random.uniform(0.5, 1), self._queue_retry)
 
     def _report(self, error: Error) -> None:
+        """Keeps an error for `wait_joined`, and logs it unless it repeats the previous one."""
         is_new = not self._error or self._error.code != error.code
         self._error = error
         if is_new and not self._is_closed:
             level = logging.WARNING if self._can_retry(error) else logging.ERROR
             log(level, f"{self!r} has not joined yet, and keeps trying: {error}")
 
-    def _join(self) -> None:
-        # All attempts share one lease, so that `close` also undoes a join whose response was lost.
-        self._lease = self._lease or _MemberLease(self._client, self._ttl)
-        while not self._entry and not self._is_closed:
-            meta = self._meta
-            entry = self._lease.join(self.group, self.member, meta=meta)
-            with self._lock:
-                if meta is self._meta:
-                    self._entry, self._error = entry, None
-        if self._is_closed:
-            # A concurrent `close` may have missed the lease or its entry.
-            self._lease.abandon(closed())
-            release.revoke(self._lease)
-
 
 class _MemberLease(Lease):
-    """The lease of one membership."""
+    """The lease of one membership, which is replaced in `cp` too."""
 
-    _is_membership = True
+    def _new_state(self, client: Session, ttl: float) -> LeaseState:
+        return LeaseState(client, client.shared(Renewer), ttl, is_membership=True)
 
     def set_meta(self, entry: Entry, meta: Meta) -> None:
-        """Writes metadata by rejoining, so that a later twin's entry is not overwritten."""
+        """Writes metadata as a repair, which yields to a later process with the same member id."""
+        state = self.state
         body = {"meta": copy_meta(meta)}
-        with self._lock:
+        with state.lock:
             if self.lost:
                 raise self.lost
-            binding = self._bound.by_path[entry_path(entry)]
+            binding = state.bindings.by_path[entry_path(entry)]
             previous = binding.body
-            binding.body, binding.is_outdated = body, True
-        try:
-            recovery.restore(self, binding, self.id)
-        except Error as error:
-            if error.outcome != "unknown" and not self._client.is_transient(error):
-                with self._lock:
-                    if binding.body is body:
-                        binding.body = previous
-                raise
-            log(logging.WARNING, f"{self._subject()} will get its new metadata later: {error}")
-            self._keep_alive_in(self._retry_pause())
+            binding.body = body
+            binding.is_outdated = True
 
-    def _on_release(self, binding: Binding) -> None:
-        self.abandon(closed())
+        try:
+            repair.restore(state, binding, self.id)
+        except Error as error:
+            if error.outcome == "unknown" or state.client.is_transient(error):
+                log(logging.WARNING, f"{state.subject()} will get its new metadata later: {error}")
+                state.retry_soon()
+                return
+
+            # Rejected metadata would make every later rejoin fail.
+            with state.lock:
+                if binding.body is body:
+                    binding.body = previous
+            raise

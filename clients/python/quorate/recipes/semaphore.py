@@ -1,4 +1,17 @@
-"""A fair semaphore: the members of a group, in the order of their fencing tokens."""
+"""A fair semaphore: the members of a group, in the order of their fencing tokens (protocol H5).
+
+A waiter joins the group `NAME/waiters` with a lease of its own, and follows the group in a view. It
+has a permit once fewer than `limit` members are ahead of it. A view that contains the waiter's own
+join also contains every earlier member that is still alive, and later members get greater tokens.
+So a stale view can only delay a permit.
+
+- Waiters may disagree about the limit. Each announces its own, and obeys the smallest limit among
+  itself and the members ahead of it.
+- With a limit of 1, the holder also registers the name `NAME`, so that it excludes the holders of
+  an election or a plain lock with that name. With a greater limit, such a holder is an error.
+
+Before it joins the group, a waiter needs a `Slot` in a queue within this process.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +22,21 @@ import random
 import secrets
 import threading
 import time
-from typing import TYPE_CHECKING, Callable
+from typing import Callable, NamedTuple
 
 from ..aio import Block, Signal, Stop
 from ..entries import Entry, check_recipe_name
 from ..errors import Error, Incompatible, LeaseLost
+from ..leases import losses
 from ..leases.block import LeaseBlock, acquire_or_release
 from ..leases.lease import Lease
-from ..leases.losses import entry_lost
 from ..runtime.background import log
-from ..runtime.scheduling import PerProcess
-from ..watches.view import Replica, View
-from .admission import Slot
+from ..session import Session
+from ..watches.local_copy import LocalCopy
+from ..watches.view import View
+from .admission import AcquisitionPool, Slot
 
-if TYPE_CHECKING:
-    from ..client import Client
-
-#: How often a waiter checks its lease and retries a failed request, in seconds.
+#: The seconds after which a waiter checks its lease again, or retries a failed request.
 RETRY_PERIOD = 0.25
 #: A waiter logs the reason after it has waited for this many seconds.
 SILENT_MAX = 1.0
@@ -35,6 +46,7 @@ LEAVE_TIMEOUT = 1.0
 #: the whole queue after each change, so their cost is quadratic.
 EXTRA_WAITERS = 16
 
+# Reasons for waiting, as they appear in errors and in the log.
 NO_SLOT = "earlier waiters of this client are still in the queue"
 NOT_JOINED = "the waiter has not joined the queue yet"
 SMALLER_LIMIT = "an earlier holder or waiter has a smaller limit"
@@ -50,12 +62,13 @@ class Permit(Lease):
 class Semaphore:
     """A semaphore that serves waiters in order. Threads, tasks and processes may share it."""
 
-    def __init__(self, client: Client, name: str, limit: int, owner: str, ttl: float) -> None:
+    def __init__(self, client: Session, name: str, limit: int, owner: str, ttl: float) -> None:
         if client.mode != "cp":
             raise ValueError("a semaphore is not safe in 'ap': use a client with mode='cp'")
         if type(limit) is not int or limit < 1:
             raise ValueError(f"limit must be an integer of at least 1, not {limit!r}")
         check_recipe_name(name)
+
         self.name = name
         self.limit = limit
         self.owner = owner
@@ -68,82 +81,48 @@ class Semaphore:
     def acquire(self, timeout: float | None = None) -> Permit:
         """Waits for a permit. Raises `TimeoutError` after `timeout` seconds, where 0 means one
         attempt, and `Incompatible` if the name is in use as a plain lock."""
-        return acquire_or_release(lambda stop: _Waiter(self, stop, timeout).acquire(), Stop())
+
+        def acquire(stop: Stop) -> Permit:
+            return _Waiter(self._client, self, stop, timeout).acquire()
+
+        return acquire_or_release(acquire, Stop())
 
     def permit(
         self, timeout: float | None = None, *, on_lost: Callable[[LeaseLost], object] | None = None
     ) -> LeaseBlock[Permit]:
         """Acquires a permit like `acquire`, and holds it for one `with` or `async with` block."""
-        return _PermitBlock(self, timeout, on_lost)
+        return _PermitBlock(lambda stop: _Waiter(self._client, self, stop, timeout), on_lost)
 
 
 class _PermitBlock(LeaseBlock[Permit]):
     def __init__(
-        self,
-        semaphore: Semaphore,
-        timeout: float | None,
-        on_lost: Callable[[LeaseLost], object] | None,
+        self, new_waiter: Callable[[Stop], _Waiter], on_lost: Callable[[LeaseLost], object] | None
     ) -> None:
-        super().__init__(lambda stop: _Waiter(semaphore, stop, timeout).acquire(), on_lost)
-        self._semaphore = semaphore
-        self._timeout = timeout
+        super().__init__(lambda stop: new_waiter(stop).acquire(), on_lost)
+        self._new_waiter = new_waiter
 
     async def _start_acquiring(self, block: Block[Permit]) -> None:
-        await _Waiter(self._semaphore, block.stop, self._timeout).start(block)
-
-
-class _SharedViews:
-    """One view for all permits of a client's semaphore, so that a permit needs no thread."""
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        self._views: dict[object, tuple[View, set[Permit]]] = {}
-
-    def open(self, semaphore: Semaphore, permit: Permit) -> Replica:
-        """Returns a replica that stays open until the permit is lost or closed."""
-        key = (semaphore._client, semaphore.name, semaphore.ttl)
-        with self._lock:
-            shared = self._views.get(key)
-            if not shared or shared[0]._replica().error:
-                wanted = [("name", semaphore.name), ("group", f"{semaphore.name}/waiters")]
-                shared = View(semaphore._client, wanted, grace=semaphore.ttl), set()
-                self._views[key] = shared
-            view, users = shared
-            users.add(permit)
-
-        def leave(_: LeaseLost) -> None:
-            with self._lock:
-                users.remove(permit)
-                if users:
-                    return
-                if self._views.get(key) is shared:
-                    del self._views[key]
-            view.close()
-
-        permit._listen(leave)
-        return view._replica()
-
-
-_views = PerProcess(_SharedViews)
+        await self._new_waiter(block.stop).start(block)
 
 
 class _Waiter:
-    """One acquisition.
+    """One acquisition. A thread calls `acquire`, and a task calls `start`."""
 
-    A view that contains the waiter's own join also contains every earlier member that is still
-    alive, and later members get greater tokens. So a stale view can only delay a permit.
-    """
-
-    def __init__(self, semaphore: Semaphore, stop: Stop, timeout: float | None) -> None:
-        client = self._client = semaphore._client
-        self._pool = client._resources.get().acquisitions
+    def __init__(
+        self, client: Session, semaphore: Semaphore, stop: Stop, timeout: float | None
+    ) -> None:
+        self._client = client
+        self._pool = client.shared(AcquisitionPool)
         self._slot = Slot((client, semaphore.name), semaphore.limit + EXTRA_WAITERS)
         self._semaphore = semaphore
         self._stop = stop
+
         self._began = time.monotonic()
         self._is_one_attempt = timeout is not None and timeout <= 0
         timeout = client.timeout if self._is_one_attempt else timeout
         self._deadline = self._began + (math.inf if timeout is None else timeout)
+
+        #: The last message that was logged, which is not logged again.
         self._logged = ""
         self._has_logged_limit = False
 
@@ -167,6 +146,7 @@ class _Waiter:
             self._check_deadline(NO_SLOT)
             await self._slot.admitted.wait_async(min(self._time_left(), threading.TIMEOUT_MAX))
 
+        # The timeout also applies while the job waits for a thread of the pool.
         block.start(acquire, self._pool)
         while not await started.wait_async(min(self._time_left(), threading.TIMEOUT_MAX)):
             self._check_deadline(NOT_JOINED)
@@ -187,9 +167,10 @@ class _Waiter:
             try:
                 return self._queue()
             except Error as error:
-                self._client._check_open()
+                self._client.check_open()
                 if not self._client.is_transient(error):
                     raise
+
                 self._pool.detach()
                 if not self._is_one_attempt:
                     self._stop.wait(min(RETRY_PERIOD * random.uniform(0.5, 1), self._time_left()))
@@ -199,29 +180,34 @@ class _Waiter:
     def _queue(self) -> Permit:
         """Joins the back of the queue with a new lease, and waits for its turn."""
         semaphore = self._semaphore
-        group = f"{semaphore.name}/waiters"
+        group = _queue_group(semaphore)
         member = f"{semaphore.owner}/{secrets.token_hex(8)}"
         permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
+
         try:
-            view = _views.get().open(semaphore, permit)
+            view = self._client.shared(_SharedViews).open(self._client, semaphore, permit)
             meta = {"limit": semaphore.limit}
             own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
             self._wait_for_turn(permit, own, view)
             self._monitor(permit, own, view)
             permit.check()
         except BaseException:
+            # A member that stays in the queue would hold up the waiters behind it.
             permit.close(min(self._time_left(), LEAVE_TIMEOUT))
             self._stop.lease = None
             raise
         return permit
 
-    def _wait_for_turn(self, permit: Permit, own: Entry, view: Replica) -> None:
+    def _wait_for_turn(self, permit: Permit, own: Entry, view: LocalCopy) -> None:
         entries: list[Entry] = []
         while True:
             newest = view.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
-            entries = entries if newest is None else newest
-            self._client._check_open()
+            if newest is not None:
+                entries = newest
+            self._client.check_open()
             permit.check()
+
+            # Only a view that lists this waiter is sure to list all earlier members.
             is_listed = _is_listed(own, entries)
             reason: str | None = "the registry has not listed this waiter yet"
             if is_listed:
@@ -229,16 +215,15 @@ class _Waiter:
             if not reason:
                 return
             self._check_deadline(reason, has_tried=is_listed)
+
+            # The view normally lists a join within moments. Any other wait may be long.
             if is_listed or newest is None:
                 self._pool.detach()
-            is_repeated = reason == SMALLER_LIMIT and self._has_logged_limit
-            if time.monotonic() - self._began >= SILENT_MAX and not is_repeated:
-                self._has_logged_limit |= reason == SMALLER_LIMIT
-                self._log(f"is waiting: {reason}")
+            self._log_waiting(reason)
 
     def _take_turn(self, permit: Permit, own: Entry, entries: list[Entry]) -> str | None:
         """Gives the permit its fencing token, or returns the reason why the waiter has to wait."""
-        name, limit = self._semaphore.name, self._semaphore.limit
+        limit = self._semaphore.limit
         lock = next((entry for entry in entries if entry.name), None)
         earlier = [entry for entry in entries if entry.group and int(entry.token) < int(own.token)]
         smallest = min([limit, *map(_limit, earlier)])
@@ -246,6 +231,7 @@ class _Waiter:
         # A holder with a limit of 1 has the name too, and marks it.
         if lock and limit > 1 and lock.meta.get("limit") != 1:
             raise Incompatible("name_taken", _used_as_lock(lock))
+
         if len(earlier) >= limit:
             return "all permits are taken"
         if len(earlier) >= smallest:
@@ -253,10 +239,15 @@ class _Waiter:
         # The waiter's own lease has the name if the response to an earlier attempt was lost.
         if lock and lock.lease != permit.id:
             return f"{lock.owner!r} has the name"
-        if limit > 1:
-            permit.token = int(own.token)
-            return None
 
+        if limit == 1:
+            return self._take_name(permit, own)
+        permit.token = int(own.token)
+        return None
+
+    def _take_name(self, permit: Permit, own: Entry) -> str | None:
+        """Like `_take_turn`, for the last step with a limit of 1."""
+        name = self._semaphore.name
         try:
             lock = permit.register(
                 name, own.member, meta={"limit": 1}, required=True, timeout=self._time_left()
@@ -265,10 +256,11 @@ class _Waiter:
             if not error.current and not error.retryable:
                 raise
             return str(error)
+
         permit.token = int(lock.token)
         return None
 
-    def _monitor(self, permit: Permit, own: Entry, view: Replica) -> None:
+    def _monitor(self, permit: Permit, own: Entry, view: LocalCopy) -> None:
         """Checks the permit after each change of the view, for as long as it is held."""
 
         def check() -> None:
@@ -276,27 +268,81 @@ class _Waiter:
             listed = view.find(group=own.group, member=own.member)
             lock = view.find(name=self._semaphore.name)
             if isinstance(error, Error):
-                permit.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
+                permit.abandon(losses.rejected(error))
             elif not listed or listed.token != own.token:
-                permit.abandon(entry_lost(own, "was removed"))
+                permit.abandon(losses.entry_lost(own, "was removed"))
             elif lock and self._semaphore.limit > 1:
                 permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
 
         view.listeners.add(check)
-        permit._listen(lambda _: view.listeners.discard(check))
+        permit.state.listen(lambda _: view.listeners.discard(check))
         check()
 
     def _time_left(self) -> float:
         return max(self._deadline - time.monotonic(), 0.0)
 
     def _check_deadline(self, reason: str, has_tried: bool = True) -> None:
+        """Raises `TimeoutError` if the waiter has to give up instead of waiting for this reason."""
         if self._stop.wait() or not self._time_left() or (self._is_one_attempt and has_tried):
             raise TimeoutError(f"{self._semaphore!r} granted no permit in time: {reason}")
+
+    def _log_waiting(self, reason: str) -> None:
+        if time.monotonic() - self._began < SILENT_MAX:
+            return
+
+        # This reason can alternate with others while the queue moves, but is logged only once.
+        if reason == SMALLER_LIMIT:
+            if self._has_logged_limit:
+                return
+            self._has_logged_limit = True
+        self._log(f"is waiting: {reason}")
 
     def _log(self, text: str) -> None:
         if text != self._logged:
             self._logged = text
             log(logging.WARNING, f"{self._semaphore!r} {text}")
+
+
+class _SharedView(NamedTuple):
+    view: View
+    users: set[Permit]
+
+
+class _SharedViews:
+    """One view for all permits of a client's semaphore, so that a permit needs no thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        #: The views by the name and the TTL of their semaphore.
+        self._views: dict[tuple[str, float], _SharedView] = {}
+
+    def open(self, client: Session, semaphore: Semaphore, permit: Permit) -> LocalCopy:
+        """Returns a copy of the queue and the name that stays open until the permit ends."""
+        key = (semaphore.name, semaphore.ttl)
+        with self._lock:
+            shared = self._views.get(key)
+            # A view that has failed never recovers.
+            if not shared or shared.view.local_copy().error:
+                filters = [("name", semaphore.name), ("group", _queue_group(semaphore))]
+                shared = _SharedView(View(client, filters, grace=semaphore.ttl), set())
+                self._views[key] = shared
+            shared.users.add(permit)
+
+        permit.state.listen(lambda _: self._leave(key, shared, permit))
+        return shared.view.local_copy()
+
+    def _leave(self, key: tuple[str, float], shared: _SharedView, permit: Permit) -> None:
+        with self._lock:
+            shared.users.remove(permit)
+            if shared.users:
+                return
+            if self._views.get(key) is shared:
+                del self._views[key]
+        shared.view.close()
+
+
+def _queue_group(semaphore: Semaphore) -> str:
+    return f"{semaphore.name}/waiters"
 
 
 def _limit(member: Entry) -> int:

@@ -1,4 +1,10 @@
-"""Background work that must not block callers: logging, and releasing abandoned resources."""
+"""Daemon threads, logging that never blocks, and a short wait for releases at exit.
+
+No thread of the client keeps the process alive. Instead, the process waits at exit for up to a
+second, so that releases in progress can finish and queued log lines are written.
+
+The state here is kept by process id, because a forked process lacks its parent's threads.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +20,25 @@ from typing import Callable, Union
 
 #: Maximum time to wait for background work at process exit, in seconds.
 EXIT_TIMEOUT = 1.0
+#: The seconds between two checks for unfinished releases at exit.
+EXIT_POLL_PERIOD = 0.005
 #: Maximum number of queued log lines. Further lines are dropped while a handler is blocked.
 LINES_MAX = 1000
 
-#: A queue of log lines. An event in it is set once the lines before it are written.
+#: A queue of log lines, each with its level. An event in the queue is set once the lines before it
+#: are written.
 Lines = queue.SimpleQueue[Union[tuple[int, str], threading.Event]]
 
 _logger = logging.getLogger("quorate")
-#: The log queues by process id, because a forked process lacks its parent's logging thread.
+#: The log queues, by process id.
 _lines: dict[int, Lines] = {}
 #: The releases in progress, by process id.
 _unfinished: dict[int, set[object]] = {}
 
 
 def start(name: str, function: Callable[[], object]) -> threading.Thread:
-    """Calls a function in a thread that does not keep the process alive."""
+    """Calls a function in a thread that does not keep the process alive. Raises `RuntimeError` if
+    no thread can be started, as during interpreter shutdown."""
     thread = threading.Thread(target=function, name=f"quorate {name}", daemon=True)
     thread.start()
     return thread
@@ -46,6 +56,7 @@ def log(level: int, text: str) -> None:
     """Logs a line without waiting. A handler may block forever, for example on a full pipe, and
     that must not delay keep-alives or loss notifications.
     """
+    # The caller whose queue gets stored starts the thread that writes it. This needs no lock.
     new: Lines = queue.SimpleQueue()
     lines = _lines.setdefault(os.getpid(), new)
     if lines is new:
@@ -53,6 +64,7 @@ def log(level: int, text: str) -> None:
             start("log", lambda: _write(lines))
         except RuntimeError:
             del _lines[os.getpid()]
+
     if lines.qsize() < LINES_MAX:
         lines.put((level, text))
 
@@ -73,8 +85,10 @@ def _write(lines: Lines) -> None:
         if isinstance(line, threading.Event):
             line.set()
             continue
+
         level, text = line
         with contextlib.suppress(Exception):
+            # Unless the application has set up logging or redirected `sys.stderr`, bypass both.
             if _logger.hasHandlers() or sys.stderr is not sys.__stderr__:
                 _logger.log(level, "%s", text)
             elif level >= logging.WARNING and _logger.isEnabledFor(level):
@@ -83,9 +97,11 @@ def _write(lines: Lines) -> None:
 
 @atexit.register
 def _finish() -> None:
+    """Waits for the releases in progress, and then for the log, which they may have added to."""
     deadline = time.monotonic() + EXIT_TIMEOUT
     while time.monotonic() < deadline and _unfinished.get(os.getpid()):
-        time.sleep(0.005)
+        time.sleep(EXIT_POLL_PERIOD)
+
     if os.getpid() in _lines:
         written = threading.Event()
         _lines[os.getpid()].put(written)

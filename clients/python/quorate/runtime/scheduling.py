@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from typing import Callable, Generic, TypeVar
+from typing import Callable, Generic, NamedTuple, TypeVar
 
 from ..errors import Error
 from . import background
@@ -34,12 +34,17 @@ class PerProcess(Generic[T]):
     def get(self) -> T:
         process = os.getpid()
         if process not in self._values:
+            # If two threads get here, both use the value that was stored first.
             self._values.setdefault(process, self._create())
         return self._values[process]
 
 
 class Pool:
-    """A queue of jobs, of which at most `size` run at a time."""
+    """A queue of jobs, of which at most `size` run at a time, not counting detached jobs.
+
+    A worker thread finds the queue empty and retires under one hold of the lock. So a new job is
+    either taken by a running worker, or finds room for a new one.
+    """
 
     def __init__(self, name: str, size: int) -> None:
         self._name = name
@@ -47,6 +52,7 @@ class Pool:
         self._lock = threading.RLock()
         self._jobs: deque[Job] = deque()
         self._workers = 0
+        #: Has `is_worker` set in the threads that `_workers` counts.
         self._local = threading.local()
 
     def submit(self, job: Job, is_urgent: bool = False) -> None:
@@ -81,13 +87,18 @@ class Pool:
         while self._local.is_worker:
             with self._lock:
                 if not self._jobs:
-                    return self._retire()
+                    self._retire()
+                    return
                 job = self._jobs.popleft()
             _run(job)
 
 
 class CircuitBreaker:
-    """Lets queued requests fail together in an outage, instead of timing out one after another."""
+    """Lets queued requests fail together in an outage, instead of timing out one after another.
+
+    After `threshold` failures in a row, the requests that were queued before the last failure are
+    not sent. A request that is queued later is always sent, so the breaker needs no reset.
+    """
 
     def __init__(self, threshold: int) -> None:
         self._threshold = threshold
@@ -110,18 +121,27 @@ class CircuitBreaker:
         return self._error if is_open else None
 
 
+class _Timer(NamedTuple):
+    due: float
+    #: Breaks ties between equal times, because jobs cannot be compared.
+    order: int
+    job: Job
+
+
 class _Timers:
+    """The timers of this process. Their thread runs exactly while a timer is pending or running."""
+
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
-        self._heap: list[tuple[float, int, Job]] = []
+        self._heap: list[_Timer] = []
         self._order = itertools.count()
         self._thread: threading.Thread | None = None
 
     def add(self, delay: float, job: Job) -> None:
         with self._lock:
             self._thread = self._thread or background.start("timers", self._work)
-            heapq.heappush(self._heap, (time.monotonic() + delay, next(self._order), job))
+            heapq.heappush(self._heap, _Timer(time.monotonic() + delay, next(self._order), job))
             self._changed.notify()
 
     def _work(self) -> None:
@@ -131,9 +151,9 @@ class _Timers:
     def _wait_for_job(self) -> Job | None:
         with self._lock:
             while self._heap:
-                left = self._heap[0][0] - time.monotonic()
+                left = self._heap[0].due - time.monotonic()
                 if left <= 0:
-                    return heapq.heappop(self._heap)[2]
+                    return heapq.heappop(self._heap).job
                 self._changed.wait(left)
             self._thread = None
             return None

@@ -1,62 +1,39 @@
-"""Access tokens and certificates that follow their files (protocol H8).
+"""The access token and the certificates with which a client reaches its servers.
 
-A file is read whenever it is used. If it has become unreadable or invalid, the client logs one
-warning, and keeps the previous content. Nothing here takes a lock, which a fork could inherit.
+A client may reconnect long after these were rotated. So it checks the file of the access token for
+each request, and the files of the certificates for each new connection (protocol H8).
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import ssl
-from typing import Callable, Generic, TypeVar
+from typing import Callable
 
-from ..runtime.background import log
-
-T = TypeVar("T")
-
-
-class _Reloaded(Generic[T]):
-    """A value that `load` derives from some files, and derives again when they change."""
-
-    def __init__(self, paths: list[str], load: Callable[[], T]) -> None:
-        # A pipe, such as /dev/stdin, can be read only once.
-        self._paths = paths if all(map(os.path.isfile, paths)) else []
-        self._load = load
-        self._contents = self._read()
-        self.value = load()
-
-    def _read(self) -> list[bytes | None]:
-        return [_read_regular(path) for path in self._paths]
-
-    def current(self) -> T:
-        contents = self._read()
-        known, self._contents = self._contents, contents
-        if contents != known:
-            try:
-                if None in contents:
-                    raise OSError(f"cannot read {self._paths[contents.index(None)]}")
-                self.value = self._load()
-            except (OSError, ValueError) as error:
-                subject = f"The previous content of {' and '.join(self._paths)} stays in use"
-                log(logging.WARNING, f"{subject} until you correct the new content: {error}")
-        return self.value
+from ..encoding import is_visible_ascii
+from .reload import Reloaded, read_file
 
 
-def _read_regular(path: str) -> bytes | None:
-    try:
-        # Opening a pipe could block forever.
-        return _read(path) if os.path.isfile(path) else None
-    except OSError:
-        return None
+def header_source(
+    token: str | None, token_file: str | None, cluster_id: str | None
+) -> Callable[[], dict[str, str]]:
+    """Returns a function that returns the headers which every request needs."""
+    current_token = _token_source(token, token_file)
+    if cluster_id and not is_visible_ascii(cluster_id):
+        raise ValueError(f"cluster_id must contain only visible ASCII, not {cluster_id!r}")
+
+    def current_headers() -> dict[str, str]:
+        headers = {}
+        if bearer := current_token():
+            headers["Authorization"] = f"Bearer {bearer}"
+        if cluster_id:
+            headers["Quorate-Cluster-Id"] = cluster_id
+        return headers
+
+    return current_headers
 
 
-def _read(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return file.read()
-
-
-def token_source(token: str | None, path: str | None) -> Callable[[], str | None]:
+def _token_source(token: str | None, path: str | None) -> Callable[[], str | None]:
     """Returns a function that returns the current access token, if there is one."""
     if token and path:
         raise ValueError("pass either credential or credential_file, not both")
@@ -65,16 +42,17 @@ def token_source(token: str | None, path: str | None) -> Callable[[], str | None
         raise ValueError("credential must contain only printable ASCII: strip any line break")
     if not path:
         return lambda: token
+
     # The process may change its working directory later.
     absolute = os.path.abspath(path)
 
     def load() -> str:
-        text = _read(absolute).strip().decode("latin-1")
-        if not text or not all("!" <= character <= "~" for character in text):
+        text = read_file(absolute).strip().decode("latin-1")
+        if not text or not is_visible_ascii(text):
             raise ValueError(f"{absolute} must contain one access token, in visible ASCII")
         return text
 
-    return _Reloaded([absolute], load).current
+    return Reloaded([absolute], load).current
 
 
 class TlsFiles:
@@ -84,27 +62,36 @@ class TlsFiles:
 
     def __init__(self, roots: str | None, cert: str | None, key: str | None) -> None:
         roots_path = os.path.abspath(roots) if roots else None
-        self._roots = _Reloaded([roots_path] if roots_path else [], lambda: _load_roots(roots_path))
+        self._roots = Reloaded([roots_path] if roots_path else [], lambda: _load_roots(roots_path))
+        #: The text of the CA file when a context was last requested.
         self._trusted = self._roots.current()
-        self._identity = [os.path.abspath(path) for path in (cert, key) if cert and path]
+
+        #: The files of the client certificate and its key. One file may contain both.
+        self._identity: list[str] = []
+        if cert:
+            self._identity = [os.path.abspath(path) for path in (cert, key) if path]
+
         # An encrypted key may prompt for its password now, but not in the background later.
         self._password: str | None = None
-        self._context = _Reloaded(self._identity, self._build)
+        self._context = Reloaded(self._identity, self._build)
         self._password = ""
 
     def context(self) -> ssl.SSLContext:
         """Returns the context for a new connection."""
         trusted = self._roots.current()
-        known, self._trusted = self._trusted, trusted
+        previous, self._trusted = self._trusted, trusted
         context = self._context.current()
-        if trusted == known:
+        if trusted == previous:
             return context
+
+        # The CA file has changed. Only a new context stops trusting the previous CA.
         try:
             if all(map(os.path.isfile, self._identity)):
                 context = self._context.value = self._build()
                 return context
         except OSError:
             pass
+
         # Python loads a key only from a file, so the previous key exists only in its context. A
         # mismatched key must not hold back a new CA, which is therefore added to that context.
         context.load_verify_locations(cadata=trusted)
@@ -124,7 +111,8 @@ def _load_roots(path: str | None) -> str | None:
     """Returns the text of a CA file, after checking that it is valid."""
     if not path:
         return None
-    # Only comments can have other characters.
-    text = _read(path).decode("ascii", errors="ignore")
+
+    # Only the comments of a PEM file can have characters other than ASCII.
+    text = read_file(path).decode("ascii", errors="ignore")
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
     return text

@@ -1,16 +1,21 @@
-"""Decides when a rejection that depends on one server's configuration is final (protocol H9)."""
+"""Decides when a rejection that depends on one server's configuration is final (protocol H9).
+
+Such a *local rejection*, for example `unauthorized`, may only mean that one server lacks a new
+access token. So the client asks every other server, and gives up only if none accepts it.
+"""
 
 from __future__ import annotations
 
 import time
 
 from ..errors import Error
-from .connection import Endpoint, Request
+from .endpoint import Endpoint
 from .endpoints import Endpoints
+from .probe import send_probe
 from .response import LOCAL_REJECTIONS, cause_rank
 
-#: How long a server has to show that it is alive after another server has rejected the client, in
-#: seconds. A silent server must not hold back the error for a wrong access token.
+#: The seconds in which a server has to show that it is alive after another server has rejected the
+#: client. A silent server must not hold back the error for a wrong access token.
 CONFIRM_TIMEOUT = 2.0
 
 
@@ -35,27 +40,28 @@ class Agreement:
         return bool(self._errors)
 
     def _rejecting(self) -> list[Endpoint]:
-        return [at for at, error in self._errors.items() if error.code in LOCAL_REJECTIONS]
+        errors = self._errors.items()
+        return [endpoint for endpoint, error in errors if error.code in LOCAL_REJECTIONS]
 
     def probe(self, endpoint: Endpoint, deadline: float) -> None:
         """Raises `TransportError` if a server has rejected the client, and this one is silent. A
         write would otherwise wait for it, and get an unknown outcome.
         """
         if self.is_pending():
-            share = self._endpoints.attempt_deadline(deadline)
-            limit = min(share, time.monotonic() + CONFIRM_TIMEOUT)
-            endpoint.send(Request("GET", ""), "/livez", limit, limit)
+            attempt_deadline = self._endpoints.attempt_deadline(deadline)
+            send_probe(endpoint, min(attempt_deadline, time.monotonic() + CONFIRM_TIMEOUT))
 
     def unanimous(self) -> Error | None:
         """Returns the rejection if every server has been asked, and all that responded agree."""
         if not all(endpoint in self._errors for endpoint in self._endpoints.known()):
             return None
-        # Any other response of the cluster outranks a local rejection.
-        ranked = sorted(self._errors.values(), key=cause_rank, reverse=True)
-        if ranked[0].code not in LOCAL_REJECTIONS:
+
+        # Any other response of the cluster outranks a local rejection, but silence does not.
+        first, *others = sorted(self._errors.values(), key=cause_rank, reverse=True)
+        if first.code not in LOCAL_REJECTIONS:
             return None
-        ranked[0].others = tuple(ranked[1:])
-        return ranked[0]
+        first.others = tuple(others)
+        return first
 
     def accept(self) -> None:
         """Leaves the servers that have rejected the client, because another one has accepted it."""

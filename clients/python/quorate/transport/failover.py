@@ -1,4 +1,13 @@
-"""Failover: which server a request tries next, and whether it may be retried."""
+"""Decides which server a request tries next, and whether the request may be retried.
+
+A request tries the servers in order of preference, until one returns a definite result or the
+deadline comes. Two things complicate that:
+
+- Several servers may be silent, and the request has time to wait for only one of them. So after a
+  timeout, it first sends cheap *probes*, and skips the servers that do not respond (protocol H10).
+- One server may reject a client that the others accept. `Agreement` decides when such a rejection
+  is final (protocol H9).
+"""
 
 from __future__ import annotations
 
@@ -8,26 +17,32 @@ from typing import Callable
 
 from ..errors import Error
 from .agreement import Agreement
-from .connection import Endpoint, Request
+from .backoff import backoff
+from .endpoint import Endpoint
 from .endpoints import Endpoints
 from .probe import PROBE_DELAY
-from .response import LOCAL_REJECTIONS, TITLES, error_rank
+from .request import Request
+from .response import LOCAL_REJECTIONS, TITLES, combine, error_rank
 
 
 class Attempts:
-    """The attempts of one request."""
+    """The attempts of one request. The caller alternates `next_server` and `retry_after`."""
 
     def __init__(self, endpoints: Endpoints, request: Request, deadline: float) -> None:
         self.agreement = Agreement(endpoints)
         self._endpoints = endpoints
         self._request = request
         self._deadline = deadline
+
         #: The most informative error of each server, in the order in which they were asked.
         self._errors: dict[Endpoint, Error] = {}
         self._tries: Counter[Endpoint] = Counter()
+
+        #: True if an earlier request has failed after a timeout.
         self._begins_with_probes = endpoints.needs_probes
         #: True if the next attempt follows a timeout.
         self._needs_probes = self._begins_with_probes
+        #: True if any attempt of this request has timed out.
         self._has_timed_out = False
 
     def next_server(self, has_late_result: Callable[[], bool]) -> Endpoint:
@@ -56,36 +71,44 @@ class Attempts:
         """Returns true if the next attempt is a keep-alive that gets only the head start of a
         probe. A server may respond to probes and still be unable to renew a lease (protocol H10).
         """
-        if not (self._request.is_keep_alive and self._has_timed_out) or self.agreement.is_pending():
+        if not self._request.is_keep_alive or not self._has_timed_out:
+            return False
+        if self.agreement.is_pending():
             return False
 
         untried = [server for server in self._endpoints.known() if not self._tries[server]]
         return len(untried) > 1
 
-    def retry_after(self, at: Endpoint, error: Error) -> float | None:
+    def retry_after(self, server: Endpoint, error: Error) -> float | None:
         """Records a failed attempt. Returns the backoff, or None if no attempt may follow."""
-        self.record(at, error)
-        self.agreement.record(at, error)
-        self._tries[at] += 1
+        self.record(server, error)
+        self.agreement.record(server, error)
+        self._tries[server] += 1
         self._needs_probes = error.code == "timed_out"
         self._has_timed_out |= self._needs_probes
-        if error.retryable or error.code in TITLES or error.outcome == "unknown":
-            self._endpoints.mark_failed(at)
+
+        # An error such as a bad request is not the server's fault, so the server keeps its rank.
+        is_transport_error = error.code in TITLES
+        if error.retryable or is_transport_error or error.outcome == "unknown":
+            self._endpoints.mark_failed(server)
 
         may_retry = error.retryable or error.code in LOCAL_REJECTIONS
         if not may_retry or self.agreement.unanimous():
             return None
 
+        # A keep-alive cannot afford the long pause that an overloaded server gets otherwise.
         is_overloaded = error.code == "overloaded" and not self._request.is_keep_alive
-        wait = self._endpoints.pause(self._tries, is_overloaded)
-        if time.monotonic() + wait >= self._deadline:
+        pause = backoff(self._endpoints.rounds(self._tries), is_overloaded=is_overloaded)
+        if time.monotonic() + pause >= self._deadline:
             # Otherwise every request could spend most of its time at the same slow server.
-            self._endpoints.mark_failed(next(iter(self._errors)))
+            first_asked = next(iter(self._errors))
+            self._endpoints.mark_failed(first_asked)
             return None
-        return wait
+        return pause
 
-    def record(self, at: Endpoint, error: Error) -> None:
-        self._errors[at] = max(self._errors.get(at, error), error, key=error_rank)
+    def record(self, server: Endpoint, error: Error) -> None:
+        """Keeps an error for `give_up`, unless the server has had a more informative one."""
+        self._errors[server] = max(self._errors.get(server, error), error, key=error_rank)
 
     def give_up(self) -> Error:
         """Returns the combined error, whose outcome is unknown if that of any attempt is."""
@@ -93,7 +116,4 @@ class Attempts:
         # need all of its time.
         if self._has_timed_out and not self._begins_with_probes:
             self._endpoints.needs_probes = True
-
-        first, *others = sorted(self._errors.values(), key=error_rank, reverse=True)
-        first.others = tuple(others)
-        return first
+        return combine(self._errors.values())

@@ -1,4 +1,9 @@
-"""Finds a responsive server after a timeout, so that timeouts do not add up (protocol H10)."""
+"""Finds a responsive server after a timeout, so that timeouts do not add up (protocol H10).
+
+A *probe* is a request that only checks whether a server responds. The probes start one after
+another, and run in parallel. For example, if the first two candidates are silent, the third is
+probed after 100 ms and wins, whereas a real request would have waited seconds for each of them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,9 @@ import time
 from typing import Callable
 
 from ..runtime import background
-from .connection import Endpoint, Request, TransportError
+from .connection import TransportError
+from .endpoint import Endpoint
+from .request import PLAIN_GET
 
 #: The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305), in seconds. It
 #: keeps the order of the servers, so that a silent server's clients do not all move to the nearest.
@@ -21,7 +28,8 @@ PROBE_TIMEOUT = 1.0
 def find_responsive(
     candidates: list[Endpoint], limit: float, is_obsolete: Callable[[], bool]
 ) -> Endpoint | None:
-    """Returns the first server that responds to a probe within `limit` seconds."""
+    """Returns the first server that responds to a probe within `limit` seconds. Gives up early
+    if `is_obsolete` returns true."""
     # Without a choice, a probe would only take time away from the request.
     if len(candidates) < 2:
         return None
@@ -29,17 +37,16 @@ def find_responsive(
     deadline = time.monotonic() + min(limit, PROBE_TIMEOUT)
     responsive: queue.SimpleQueue[Endpoint] = queue.SimpleQueue()
     unprobed = iter(candidates)
-    pending = set(candidates)
+    not_failed = set(candidates)
 
     def probe(endpoint: Endpoint) -> None:
         try:
-            # Any status counts, because a proxy may not forward this path.
-            endpoint.send(Request("GET", ""), "/livez", deadline, deadline)
+            send_probe(endpoint, deadline)
             responsive.put(endpoint)
         except TransportError:
-            pending.remove(endpoint)
+            not_failed.remove(endpoint)
 
-    while pending and time.monotonic() < deadline and not is_obsolete():
+    while not_failed and time.monotonic() < deadline and not is_obsolete():
         if endpoint := next(unprobed, None):
             try:
                 background.start("probe", functools.partial(probe, endpoint))
@@ -47,6 +54,13 @@ def find_responsive(
                 # No thread can be started, so the request has to try the servers in turn.
                 return None
 
+        head_start = min(deadline - time.monotonic(), PROBE_DELAY)
         with contextlib.suppress(queue.Empty):
-            return responsive.get(timeout=max(min(deadline - time.monotonic(), PROBE_DELAY), 0))
+            return responsive.get(timeout=max(head_start, 0))
     return None
+
+
+def send_probe(endpoint: Endpoint, deadline: float) -> None:
+    """Raises `TransportError` unless the server responds in time."""
+    # Any status counts, because a proxy may not forward this path.
+    endpoint.send(PLAIN_GET, "/livez", deadline, deadline)

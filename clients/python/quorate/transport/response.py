@@ -1,17 +1,28 @@
-"""Parses responses, and classifies failures by whether the request may have been applied."""
+"""Responses, and the errors that failed attempts become.
+
+The class of an error tells the caller whether its write may have been applied:
+
+- `Refused`: the registry has examined the request, and rejected it. This is a definite result.
+- `NotApplied`: the request was never sent, or the server says that it was not applied.
+- `OutcomeUnknown`: every other failure of a write.
+- `NoAnswer`: every other failure of a read.
+"""
 
 from __future__ import annotations
 
+import enum
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from ..entries import Entry
 from ..errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
-from .connection import Health, Request, Response, TransportError
+from .connection import EventStream, TransportError
+from .request import Request
 
-#: The client's own error codes. Later ones are more informative.
+#: The titles of the client's own error codes. Later codes are more informative.
 TITLES = {
     "unreachable": "No connection.",
     "timed_out": "Timed out.",
@@ -28,12 +39,51 @@ UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 T = TypeVar("T")
 
 
+class Health(enum.IntEnum):
+    """A server's health, which decides where the client fails over to. Greater is better.
+
+    An `ap` server is *sure* if it lists all live entries, and *unsure* if it may be missing some,
+    for example after a restart or in a network partition.
+    """
+
+    #: The server reaches at most half of all servers.
+    NO_MAJORITY = 0
+    #: The server reaches a majority, and becomes sure within 10 s. Leases must move to it by then.
+    UNSURE = 1
+    #: The server is sure, or the mode is `cp`.
+    SURE = 2
+
+
+class Response(NamedTuple):
+    """An HTTP response, with either its complete body or a stream of events."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    events: EventStream | None = None
+
+    @property
+    def health(self) -> Health:
+        """The server's health according to the response headers."""
+        if self.headers.get("quorate-sure") != "false":
+            return Health.SURE
+
+        peers = re.fullmatch(r"(\d{1,9})/(\d{1,9})", self.headers.get("quorate-peers", ""))
+        if not peers:
+            return Health.UNSURE
+
+        # The header does not count the server itself.
+        reachable = int(peers[1]) + 1
+        total = int(peers[2]) + 1
+        return Health.UNSURE if 2 * reachable > total else Health.NO_MAJORITY
+
+
 @dataclass(frozen=True)
 class Reply(Generic[T]):
-    """A definite result from the registry: a value or a rejection."""
+    """A definite result from the registry: a parsed value or a rejection."""
 
     result: T | Refused
-    #: When the successful attempt was sent, according to `validity.now`.
+    #: The time of `clock.now` at which the successful attempt was sent.
     sent: float
     health: Health
 
@@ -44,81 +94,58 @@ class Reply(Generic[T]):
         return self.result
 
 
-class KeepAliveResult(NamedTuple):
-    """The response to a keep-alive."""
-
-    expires_in: float
-    digest: int
-    #: `ap`: the digest of the entries' revisions.
-    meta_digest: int | None
-    #: The fencing tokens from the request that the lease has permanently lost.
-    ended: set[str]
-    #: `ap`: the fencing tokens that this server neither lists nor knows to be deleted.
-    unconfirmed: list[str]
-    #: `ap`: lost conflicts, as the record's id, the name, the losing fencing token and the winner.
-    conflicts: list[tuple[str, str, str, str]]
-
-    @classmethod
-    def read(cls, body: Mapping[str, Any]) -> KeepAliveResult:
-        conflicts = [
-            (lost["id"], lost["name"], lost["loser"]["token"], lost["winner"]["owner"])
-            for lost in body.get("lost", [])
-        ]
-        ended, unconfirmed = set(body.get("ended", [])), body.get("unconfirmed", [])
-        digest = int(body["digest"], 16)
-        meta_digest = int(body["meta_digest"], 16) if "meta_digest" in body else None
-        return cls(body["expires_in_ms"] / 1000, digest, meta_digest, ended, unconfirmed, conflicts)
-
-
-def read_keep_alives(ids: list[str], body: Mapping[str, Any]) -> list[KeepAliveResult | Refused]:
-    """Parses the response to a keep-alive of several leases."""
-    by_id = {result["lease"]: result for result in body["results"]}
-
-    def read(result: Mapping[str, Any]) -> KeepAliveResult | Refused:
-        if result["status"] == 200:
-            return KeepAliveResult.read(result)
-        detail = result.get("detail", "")
-        return Refused(result["code"], result["title"], detail, retryable=result["retryable"])
-
-    return [read(by_id[lease]) for lease in ids]
-
-
-def problem(request: Request, response: Response, endpoint: str) -> Error:
+def error_from_response(request: Request, response: Response, endpoint: str) -> Error:
     """Converts an error response to an exception."""
     try:
         body = json.loads(response.body)
-        fields = (body["code"], body["title"], body.get("detail", ""), endpoint, body["retryable"])
+        description = (body["code"], body["title"], body.get("detail", ""), endpoint)
+        retryable = body["retryable"]
         current = Entry.read(body["current"]) if body.get("current") else None
     except UNREADABLE:
         # The response may come from a proxy, so it does not reveal the outcome.
-        broken = TransportError(
-            "unreadable", f"status {response.status}: is this a Quorate server?", True
-        )
-        return failure(request, broken, endpoint)
+        detail = f"status {response.status}: is this a Quorate server?"
+        broken = TransportError("unreadable", detail, is_sent=True)
+        return error_without_response(request, broken, endpoint)
+
+    # Only a request that has reached the registry gets a position.
     position = response.headers.get("quorate-revision")
     if position and response.status < 500:
-        rejection = Refused(*fields)
-        rejection.current, rejection.position = current, position
+        rejection = Refused(*description, retryable)
+        rejection.current = current
+        rejection.position = position
         return rejection
+
     if request.method == "GET":
-        return NoAnswer(*fields)
+        return NoAnswer(*description, retryable)
+    if body.get("outcome") == "not_applied":
+        return NotApplied(*description, retryable)
     if request.is_hedged and body.get("outcome") == "unknown":
         # The server does not know that a second lease would be harmless.
-        return OutcomeUnknown(*fields[:-1], retryable=True)
-    return (NotApplied if body.get("outcome") == "not_applied" else OutcomeUnknown)(*fields)
+        return OutcomeUnknown(*description, retryable=True)
+    return OutcomeUnknown(*description, retryable)
 
 
-def failure(request: Request, broken: TransportError, endpoint: str) -> Error:
+def error_without_response(request: Request, broken: TransportError, endpoint: str) -> Error:
     """Returns the error for a request that got no usable response."""
-    is_retryable = request.is_idempotent or not broken.is_sent
-    fields = (broken.code, TITLES[broken.code], broken.detail, endpoint, is_retryable)
+    description = (broken.code, TITLES[broken.code], broken.detail, endpoint)
+    retryable = request.is_idempotent or not broken.is_sent
+
     if request.method == "GET":
-        return NoAnswer(*fields)
-    return (OutcomeUnknown if broken.is_sent else NotApplied)(*fields)
+        return NoAnswer(*description, retryable)
+    if broken.is_sent:
+        return OutcomeUnknown(*description, retryable)
+    return NotApplied(*description, retryable)
+
+
+def combine(errors: Iterable[Error]) -> Error:
+    """Returns the most informative of several servers' errors, with the rest as its `others`."""
+    first, *others = sorted(errors, key=error_rank, reverse=True)
+    first.others = tuple(others)
+    return first
 
 
 def error_rank(error: Error) -> tuple[bool, int]:
-    """Ranks errors by how informative they are. An unknown outcome comes first."""
+    """Ranks errors by how informative they are. An unknown outcome ranks highest."""
     return error.outcome == "unknown", cause_rank(error)
 
 

@@ -1,4 +1,11 @@
-"""Runs the handler of one shard, and stops it with a signal, a grace period, and then force."""
+"""Runs the application's handler for one shard, in a thread or in a task, and stops it.
+
+A shard must not be released while its handler is running. So a handler is stopped in stages:
+
+1. `shard.valid` becomes false, and the handler has a grace period in which to return.
+2. A task is then cancelled. A thread cannot be.
+3. A handler that still has not ended is *stuck*. It keeps its shard, and its worker gives up.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ from ...runtime.background import log
 
 #: A handler gets at least this many seconds before it counts as stuck, even without a grace period.
 STUCK_MIN = 1.0
+#: The `ending` of a handler that has returned normally. It is logged only if that was a failure.
 RETURNED_EARLY = "returned early: it should run while shard.valid is true"
 
 #: True in a handler, which must not wait for its own worker to stop.
@@ -31,11 +39,11 @@ class Shard:
     To test a handler without a server, pass it `Shard(index, token)`, and call `stop`.
     """
 
-    def __init__(self, index: int, token: int) -> None:
+    def __init__(self, index: int, token: int, *, lease: Lease | None = None) -> None:
         self.index = index
         #: The fencing token, which is greater than that of every earlier owner of this shard.
         self.token = token
-        self._lease: Lease | None = None
+        self._lease = lease
         self._stopping = aio.Signal()
 
     def __repr__(self) -> str:
@@ -75,10 +83,11 @@ class Handler(abc.ABC):
         self.has_ended = False
         #: True if the handler has ended while its shard was still wanted and held.
         self.has_failed = False
-        #: Describes how the handler has ended.
+        #: The way in which the handler has ended, as a phrase for the log.
         self.ending = RETURNED_EARLY
         self._grace = grace
         self._wake = wake
+        #: The start of the grace period, or infinity if the handler has not been stopped.
         self._stopped_at = math.inf
 
     def stop(self) -> None:
@@ -134,11 +143,13 @@ class TaskHandler(Handler):
         super().__init__(shard, grace, wake)
         self._loop = loop
         self._task: asyncio.Task[None] | None = None
+        #: True once the cancellation at the end of the grace period has been requested.
         self._is_forced = False
         self._is_stuck = False
         self._is_cancelled_by_others = False
         self._next_cancel_after_loss = -math.inf
-        #: When the loop first cancelled the task. A busy loop is not the handler's fault.
+        #: The time at which the loop first cancelled the task. The handler's time to react begins
+        #: only then, because a busy loop is not its fault.
         self._cancelled_at = math.inf
 
     def start(
@@ -154,7 +165,9 @@ class TaskHandler(Handler):
     def enforce(self) -> bool:
         at = time.monotonic()
         is_grace_over = at >= self._stopped_at + self._grace
+
         if self._is_cancelled_by_others:
+            # The task has ended, but a thread that it was waiting for may still be running.
             if is_grace_over:
                 self._end()
         elif self._loop.is_closed():
@@ -162,6 +175,7 @@ class TaskHandler(Handler):
             if not self._is_stuck:
                 self._end()
         elif not self.shard.owned:
+            # Another worker may already have the shard, so there is no grace period.
             if at >= self._next_cancel_after_loss:
                 self._next_cancel_after_loss = at + aio.CANCEL_PERIOD
                 aio.call_soon(self._loop, self._cancel)
@@ -204,4 +218,4 @@ class TaskHandler(Handler):
         """Hides the task from `asyncio.run`, which would wait for it forever instead of raising.
         The function is documented under "Extending asyncio"."""
         if self._task:
-            asyncio._unregister_task(self._task)
+            asyncio._unregister_task(self._task)  # noqa: SLF001

@@ -1,25 +1,25 @@
-"""Decides what a worker of a pool should do (protocol H6). Callers pass in the view and time."""
+"""Computes a worker's share from its view of the pool (protocol H6).
+
+The shards are divided evenly, and the oldest workers take the remainder: with 8 shards, three
+workers get 3, 3 and 2. Only ready workers count, unless none is ready.
+
+Workers may disagree about the number of shards, for example during a deploy. The oldest worker in
+the best state decides the number, and workers with another number *stand by*, without shards.
+"""
 
 from __future__ import annotations
 
-import heapq
-import math
 from typing import NamedTuple
 
 from ...entries import Entry, Meta
 
-#: Failures of handlers count for this many seconds.
-FAILURE_WINDOW = 60.0
-#: The first and the longest time for which a worker is failing, in seconds.
-PAUSE_MIN = 30.0
-PAUSE_MAX = 300.0
-#: A handler that runs for this many seconds shows that a failure of the whole pool is over.
-RECOVERY_TIME = 5.0
 #: The order in which workers decide the number of shards. A starting worker may be dead already.
 STATES = ["ready", "standby", "failing", "starting"]
 
 
 class Decision(NamedTuple):
+    """The conclusions of one worker from one view."""
+
     #: The worker's own member, if the view shows it.
     own: Entry | None = None
     #: The number of shards to own, or None to keep the current shards and claim none.
@@ -35,19 +35,23 @@ def decide(entries: list[Entry], member: str, count: int) -> Decision:
     conflict = next((entry for entry in entries if _conflicts(entry, count)), None)
     members = [entry for entry in entries if entry.group]
     own = next((entry for entry in members if entry.member == member), None)
-    members = [entry for entry in members if _is_staying_worker(entry)]
-    if own not in members:
+
+    workers = [entry for entry in members if _is_staying_worker(entry)]
+    if own not in workers:
         return Decision(own, conflict=conflict)
 
-    members.sort(key=lambda entry: int(entry.token))
-    ready = [entry for entry in members if _state(entry) == "ready"]
-    first = min(members, key=lambda entry: STATES.index(_state(entry)))
+    # `min` returns the first of equal items, which is the oldest worker in the best state.
+    workers.sort(key=lambda entry: int(entry.token))
+    first = min(workers, key=lambda entry: STATES.index(_state(entry)))
     if first.meta.get("shards") != count:
         return Decision(own, share=0, standby_for=first, conflict=conflict)
 
-    peers = [entry.member for entry in ready or members if entry.meta.get("shards") == count]
+    ready = [entry for entry in workers if _state(entry) == "ready"]
+    counted = ready or workers
+    peers = [entry.member for entry in counted if entry.meta.get("shards") == count]
     if member not in peers:
         return Decision(own, conflict=conflict)
+
     share, remainder = divmod(count, len(peers))
     if peers.index(member) < remainder:
         share += 1
@@ -68,41 +72,3 @@ def _is_staying_worker(member: Entry) -> bool:
 
 def _conflicts(entry: Entry, count: int) -> bool:
     return bool(entry.name) and entry.meta.get("shards", count) != count
-
-
-class Failures:
-    """Distinguishes a worker whose handlers all fail from a worker with a few poisoned shards."""
-
-    def __init__(self) -> None:
-        #: The length of the current or latest pause, in seconds.
-        self.pause = PAUSE_MIN
-        self._pause_end = -math.inf
-        self._failed_at: dict[int, float] = {}
-
-    def is_failing(self, at: float) -> bool:
-        return at < self._pause_end
-
-    def recover(self, at: float, oldest_start: float) -> None:
-        """Forgets the pause if a handler works again. This is for a pool without a ready worker,
-        whose shares would otherwise keep going to workers that really are broken."""
-        if at - oldest_start >= RECOVERY_TIME:
-            self._pause_end = -math.inf
-
-    def record(self, index: int, at: float, share: int, oldest_start: float) -> bool:
-        """Records that a handler has failed, and returns true if the worker begins to fail.
-        `oldest_start` is when the oldest running handler started, or infinity."""
-        self._failed_at[index] = at
-        needed = max(1, share)
-        if len(self._failed_at) < needed:
-            return False
-        since = heapq.nlargest(needed, self._failed_at.values())[-1]
-        if at - since > FAILURE_WINDOW or oldest_start < since:
-            return False
-
-        self._failed_at.clear()
-        begins = not self.is_failing(at)
-        if begins:
-            is_repeated = at - self._pause_end < PAUSE_MAX
-            self.pause = min(2 * self.pause, PAUSE_MAX) if is_repeated else PAUSE_MIN
-        self._pause_end = at + self.pause
-        return begins

@@ -6,12 +6,13 @@ import threading
 from unittest import mock
 
 import quorate
-from quorate.transport.connection import Request
+from quorate.leases import renewal
+from quorate.transport.request import Request
 
 from .servers import SOON, TTL, ClusterTest
 
 
-class KeeperTest(ClusterTest):
+class RenewerTest(ClusterTest):
     def hang(self):
         """Returns a function that blocks until the end of the test."""
         free = threading.Event()
@@ -64,11 +65,18 @@ class KeeperTest(ClusterTest):
         ]
         # Leases share a batch only if they were last renewed at about the same time.
         for leader in [healthy, revoked, removed, slow]:
-            leader._keep_alive_in(0)
+            leader.state.keep_alive_in(0)
         self.keep_alives(slow, 1)
         requests.reset_mock()
 
-        slow._check_tokens = self.hang()
+        hang, check_tokens = self.hang(), renewal._check_tokens
+
+        def check_or_hang(lease, digest):
+            return hang() if lease is slow.state else check_tokens(lease, digest)
+
+        patch = mock.patch.object(renewal, "_check_tokens", check_or_hang)
+        patch.start()
+        self.addCleanup(patch.stop)
         other.call(Request("DELETE", f"leases/{revoked.id}"), bool)
         for leader in [removed, slow]:
             other.unregister(leader.entry.name, leader.token)
@@ -81,7 +89,7 @@ class KeeperTest(ClusterTest):
     def test_a_hanging_keep_alive_does_not_delay_another_lease(self):
         client = self.closing(self.client())
         with mock.patch.object(client, "call_keep_alive", self.hang()) as hanging:
-            client.lease(600)._keep_alive_in(0)
+            client.lease(600).state.keep_alive_in(0)
             self.until("the request hangs", lambda: hanging.called)
         self.keep_alives(client.lease(TTL), 1)
 

@@ -1,0 +1,26 @@
+"""Support for asyncio. Blocking code runs in threads, and this package ties each thread to a task.
+
+It does not use the loop's executor, because `asyncio.run` waits for the executor's threads.
+
+- `bridge`: passes results and events from threads to tasks.
+- `stop`: asks a thread to give up, because its task no longer waits.
+- `block`: holds a resource for an `async with` block, and releases it however the task ends.
+"""
+
+from .block import CANCEL_PERIOD, SWEEP_PERIOD, Block
+from .bridge import Reader, Signal, call_soon, in_thread, running_loop
+from .stop import Closable, Releasable, Stop
+
+__all__ = [
+    "CANCEL_PERIOD",
+    "SWEEP_PERIOD",
+    "Block",
+    "Closable",
+    "Reader",
+    "Releasable",
+    "Signal",
+    "Stop",
+    "call_soon",
+    "in_thread",
+    "running_loop",
+]

@@ -1,0 +1,46 @@
+"""The client as its leases, watches and recipes see it.
+
+Those layers send requests, have to know whether the client is closed, and keep objects for each
+client, such as thread pools. `Session` provides all three without knowing any of those layers, and
+`Client` extends it with the methods for applications.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from .runtime.scheduling import PerProcess
+from .transport.endpoints import Endpoints
+from .transport.transport import Transport
+
+T = TypeVar("T")
+#: Maximum number of concurrent background requests of each kind. Each kind has a thread pool of its
+#: own, so that thousands of joins delay no election.
+POOL_SIZE = 8
+
+
+class Session(Transport):
+    """A transport that can be closed, and that stores the shared objects of the layers above."""
+
+    def __init__(self, endpoints: Endpoints, mode: str, timeout: float) -> None:
+        super().__init__(endpoints, mode, timeout)
+        #: True once `Client.close` has stopped the workers. It never becomes false again.
+        self.is_closed = False
+        #: False if the last page of a list came from an unsure server, and a warning was logged.
+        self.was_last_list_sure = True
+        self._shared: PerProcess[dict[type, Any]] = PerProcess(dict)
+
+    def check_open(self) -> None:
+        """Raises `RuntimeError` if the client is closed."""
+        if self.is_closed:
+            raise RuntimeError(f"{self!r} is closed")
+
+    def shared(self, kind: type[T]) -> T:
+        """Returns this client's only instance of a class, which the first call creates. A forked
+        process gets an instance of its own, because it lacks its parent's threads."""
+        instances = self._shared.get()
+        if kind not in instances:
+            # If two threads get here, both use the instance that was stored first.
+            instances.setdefault(kind, kind())
+        instance: T = instances[kind]
+        return instance

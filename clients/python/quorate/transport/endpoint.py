@@ -1,0 +1,142 @@
+"""Sends one request to one server, over a pooled connection. Nothing is retried here."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections import deque
+from http.client import HTTPConnection
+from typing import Any, NamedTuple
+
+from ..encoding import encode
+from .connection import (
+    Address,
+    EventStream,
+    Origin,
+    TransportError,
+    closed_if_broken,
+    connect,
+    is_reusable,
+    timeout_until,
+)
+from .request import Request
+from .response import Health, Response
+
+#: Maximum idle time of a reused connection, in seconds. This avoids racing with the server, which
+#: closes a connection after 30 s.
+IDLE_MAX = 10.0
+
+
+class _Idle(NamedTuple):
+    connection: HTTPConnection
+    since: float
+
+
+class Endpoint:
+    """One resolved address of a URL, with its idle connections and what is known of its server.
+
+    It is thread-safe without a lock, because each use of the pool is a single `pop` or `append`.
+    """
+
+    def __init__(self, origin: Origin, address: Address | None) -> None:
+        self._process = os.getpid()
+        self._idle: deque[_Idle] = deque()
+
+        self.origin = origin
+        #: None until a DNS lookup of the host has succeeded.
+        self.address = address
+        #: The reason why there is no address.
+        self.lookup_error = "no response from DNS"
+        #: The server's name in messages.
+        self.name = origin.url
+        if address and address.sockaddr[0] != origin.host:
+            self.name = f"{origin.url} ({address.sockaddr[0]})"
+
+        #: The order of preference in `Endpoints`. The lowest rank is tried first.
+        self.rank = 0
+        #: The health according to the server's last response or event.
+        self.health = Health.SURE
+        #: True if a release has timed out at this server, and it has not responded since.
+        self.is_silent = False
+        #: The threads of releases that did not wait for this server because it was silent.
+        self.unawaited: list[threading.Thread] = []
+
+    def __del__(self) -> None:
+        self.close_idle()
+
+    def send(
+        self,
+        request: Request,
+        path: str,
+        connect_by: float,
+        deadline: float,
+        is_stream: bool = False,
+    ) -> Response:
+        """Sends a request to the complete `path`, and reads the response by `deadline`. A new
+        connection must be open by `connect_by`. Raises `TransportError` without a response."""
+        try:
+            return self._exchange(request, path, connect_by, deadline, is_stream)
+        except TransportError:
+            self.close_idle()
+            raise
+
+    def close_idle(self) -> None:
+        """Empties the pool. After a timeout or a broken connection, the other connections have
+        probably failed too, and each would cost another timeout (protocol H8).
+        """
+        # Other threads may take connections at the same time.
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle.pop().connection.close()
+
+    def _exchange(
+        self, request: Request, path: str, connect_by: float, deadline: float, is_stream: bool
+    ) -> Response:
+        body = None if request.body is None else encode(request.body)
+        connection = self._take_idle() or self._connect(connect_by)
+        sock: Any = connection.sock
+
+        with closed_if_broken(connection):
+            sock.deadline = deadline
+            sock.settimeout(timeout_until(deadline))
+            headers = {**self.origin.headers(), **request.headers}
+            connection.request(request.method, path, body, headers)
+
+            response = connection.getresponse()
+            self.is_silent = False
+            response_headers: Any = response.headers
+
+            # A stream keeps its connection, which never returns to the pool.
+            if is_stream and response.status == 200:
+                events = EventStream(connection, sock, response)
+                return Response(response.status, response_headers, b"", events)
+            result = Response(response.status, response_headers, response.read())
+
+        # The socket is gone if the server has sent `Connection: close`.
+        if connection.sock:
+            self._idle.append(_Idle(connection, time.monotonic()))
+        return result
+
+    def _take_idle(self) -> HTTPConnection | None:
+        """Returns an idle connection that the server has not closed."""
+        if self._process != os.getpid():
+            # A forked process must not write to its parent's connections.
+            self.close_idle()
+            self._process = os.getpid()
+
+        while True:
+            try:
+                idle = self._idle.pop()
+            except IndexError:
+                return None
+            if time.monotonic() - idle.since < IDLE_MAX and is_reusable(idle.connection.sock):
+                return idle.connection
+            idle.connection.close()
+
+    def _connect(self, deadline: float) -> HTTPConnection:
+        if not self.address:
+            detail = f"cannot look up {self.origin.host!r}: {self.lookup_error}"
+            raise TransportError("unreachable", detail, is_sent=False)
+        return connect(self.origin, self.address, deadline)

@@ -1,0 +1,253 @@
+"""Sends a request to the cluster: to one server after another, until one has a definite result.
+
+A *definite result* is a value, or a rejection by the registry such as `name_taken`. Any other
+failure says nothing about the registry, so the next server is tried if that is safe. `Attempts`
+makes these decisions, and this module carries them out.
+
+Timeouts are in seconds, and deadlines are times of `time.monotonic`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import time
+from typing import Any, Callable, TypeVar
+
+from ..entries import Entry, Token
+from ..errors import Error, NoAnswer, Refused
+from ..runtime.clock import now
+from .connection import TransportError
+from .endpoint import Endpoint
+from .endpoints import Endpoints
+from .failover import Attempts
+from .hedge import Hedge
+from .request import Request
+from .response import (
+    LEASE_GONE,
+    UNREADABLE,
+    Health,
+    Reply,
+    error_from_response,
+    error_without_response,
+)
+
+T = TypeVar("T")
+#: Maximum request timeout that a server accepts, in seconds.
+SERVER_TIMEOUT_MAX = 30.0
+#: The most time that is set aside for a response to travel back to the client, in seconds.
+RETURN_TRIP_MAX = 0.1
+#: The seconds that a keep-alive may take even if the client's timeout is shorter (protocol H10).
+KEEP_ALIVE_TIMEOUT = 5.0
+#: The longest wait for a keep-alive's response before the next server is asked too, in seconds.
+HEDGE_DELAY_MAX = 1.0
+
+
+class Transport:
+    """The part of a client that sends requests. It is thread-safe."""
+
+    def __init__(self, endpoints: Endpoints, mode: str, timeout: float) -> None:
+        self.endpoints = endpoints
+        self.mode = mode
+        self.timeout = timeout
+
+    def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
+        """Sends a request to each server in turn until one returns a definite result. `read` parses
+        the JSON body. `timeout` can shorten the client's timeout, but not extend it.
+        """
+        return self.call_timed(request, read, timeout).get()
+
+    def call_timed(
+        self, request: Request, read: Callable[[Any], T], timeout: float | None = None
+    ) -> Reply[T]:
+        """Like `call`, but includes the send time, and returns a rejection without raising."""
+        deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
+        reply = self._send_with_failover(request, read, deadline)
+        if reply.health is Health.SURE:
+            return reply
+
+        # A write is already applied, so only later requests benefit from a better server.
+        if request.method != "GET":
+            self.endpoints.find_better(Health.UNSURE, timeout=0)
+            return reply
+
+        # An unsure server may be missing entries, so a read is repeated at a sure server.
+        if self.endpoints.find_better(Health.UNSURE, timeout=(deadline - time.monotonic()) / 2):
+            with contextlib.suppress(NoAnswer):
+                return self._send_with_failover(request, read, deadline)
+        return reply
+
+    def call_keep_alive(
+        self, request: Request, read: Callable[[Any], T], timeout: float
+    ) -> Reply[T]:
+        """Sends a keep-alive, which may take longer than the client's timeout."""
+        deadline = time.monotonic() + self.keep_alive_timeout(timeout)
+        reply = self._send_with_failover(request, read, deadline)
+        if reply.health < Health.SURE:
+            self.endpoints.find_better(Health.UNSURE, timeout=0)
+        return reply
+
+    def keep_alive_timeout(self, remaining: float) -> float:
+        """Returns the timeout of a keep-alive whose lease has `remaining` seconds left."""
+        return min(max(self.timeout, KEEP_ALIVE_TIMEOUT), remaining)
+
+    def get(self, path: str, timeout: float | None = None) -> Entry | None:
+        """Returns the entry at a path, if there is one."""
+        try:
+            return self.call(Request("GET", path), Entry.read, timeout)
+        except Refused as error:
+            if error.code == "not_found":
+                return None
+            raise
+
+    def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
+        """Deletes the entry at a path. Returns false if it was already gone."""
+        request = Request("DELETE", f"{path}?token={token}")
+        return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
+
+    def is_transient(self, error: Error) -> bool:
+        """Returns true if a later attempt may succeed, if necessary with a new lease."""
+        # Waiting does not help if every endpoint belongs to another cluster.
+        codes = [cause.code for cause in (error, *error.others)]
+        if codes.count("wrong_cluster") >= len(self.endpoints):
+            return False
+        return error.retryable or error.code in (*LEASE_GONE, "name_lost", "member_lost")
+
+    def _send_with_failover(
+        self, request: Request, read: Callable[[Any], T], deadline: float
+    ) -> Reply[T]:
+        """Tries each server in turn until the registry accepts or rejects the request."""
+        attempts = Attempts(self.endpoints, request, deadline)
+        hedge = self._new_hedge(request)
+        longest_attempt = 0.0
+
+        while True:
+            server = attempts.next_server(lambda: bool(hedge and hedge.has_result()))
+            began = time.monotonic()
+            try:
+                _probe_after_rejection(attempts, server, request, deadline)
+                if hedge:
+                    hedge_at = attempts.hedge_time()
+                    responder, reply = self._ask_hedged(
+                        hedge, server, request, read, hedge_at, deadline
+                    )
+                else:
+                    responder, reply = server, self.ask(server, request, read, deadline)
+                return self._accept(attempts, responder, request, reply)
+            except Error as error:
+                longest_attempt = max(longest_attempt, time.monotonic() - began)
+                pause = attempts.retry_after(server, error)
+
+            if pause is None:
+                break
+            time.sleep(pause)
+
+        if hedge:
+            # A slow attempt may still succeed, or reveal that the outcome is unknown.
+            for late in hedge.late_results():
+                if not isinstance(late.result, Error):
+                    return self._accept(attempts, late.server, request, late.result)
+                attempts.record(late.server, late.result)
+        else:
+            # The servers may just be far away, so the attempts of the next write get more time.
+            self.endpoints.write_time = longest_attempt
+
+        raise attempts.give_up()
+
+    def _new_hedge(self, request: Request) -> Hedge | None:
+        if request.is_keep_alive:
+            return Hedge(delay_max=min(HEDGE_DELAY_MAX, self.timeout / 2))
+        if request.is_hedged:
+            return Hedge(delay_max=math.inf)
+        return None
+
+    def _accept(
+        self, attempts: Attempts, server: Endpoint, request: Request, reply: Reply[T]
+    ) -> Reply[T]:
+        """Records for later requests that a server has returned a definite result."""
+        attempts.agreement.accept()
+        self.endpoints.mark_responded(server)
+        if request.method != "GET":
+            self.endpoints.write_time = now() - reply.sent
+        return reply
+
+    def ask(
+        self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
+    ) -> Reply[T]:
+        """Sends a request to one server, without changing the client's current server."""
+        cancel_at = self.endpoints.cancel_deadline(deadline)
+        # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
+        respond_by = cancel_at if request.is_idempotent else deadline
+        return self._exchange(endpoint, request, read, cancel_at, respond_by)
+
+    def _ask_hedged(
+        self,
+        hedge: Hedge,
+        server: Endpoint,
+        request: Request,
+        read: Callable[[Any], T],
+        hedge_at: float,
+        deadline: float,
+    ) -> tuple[Endpoint, Reply[T]]:
+        """Like `ask`, but the reply may come from the server of an earlier attempt."""
+
+        def send(until: float) -> Reply[T]:
+            return self._exchange(server, request, read, until, until)
+
+        try:
+            return hedge.ask(server, send, hedge_at, deadline)
+        except TransportError as late:
+            raise error_without_response(request, late, server.name) from None
+
+    def _exchange(
+        self,
+        server: Endpoint,
+        request: Request,
+        read: Callable[[Any], T],
+        connect_by: float,
+        deadline: float,
+    ) -> Reply[T]:
+        """Makes one attempt. Returns a definite result, and raises every other failure."""
+        sent = now()
+        try:
+            path = self.path(request.path, deadline - time.monotonic())
+            response = server.send(request, path, connect_by, deadline)
+        except TransportError as broken:
+            raise error_without_response(request, broken, server.name) from None
+
+        if response.status >= 300:
+            error = error_from_response(request, response, server.name)
+            if not isinstance(error, Refused):
+                raise error
+            server.health = response.health
+            return Reply(error, sent, response.health)
+
+        server.health = response.health
+        try:
+            return Reply(read(json.loads(response.body)), sent, response.health)
+        except UNREADABLE as cause:
+            detail = f"status {response.status}: {cause!r}"
+            unreadable = TransportError("unreadable", detail, is_sent=True)
+            raise error_without_response(request, unreadable, server.name) from None
+
+    def path(self, path: str, timeout: float) -> str:
+        """Adds the API prefix and the timeout to a path. The server gets a slightly shorter timeout
+        than the client, so that its response arrives before the client's deadline.
+        """
+        return_trip = min(timeout / 10, RETURN_TRIP_MAX)
+        timeout_ms = int(1000 * min(timeout - return_trip, SERVER_TIMEOUT_MAX))
+        separator = "&" if "?" in path else "?"
+        return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"
+
+
+def _probe_after_rejection(
+    attempts: Attempts, server: Endpoint, request: Request, deadline: float
+) -> None:
+    """Fails the attempt if another server has rejected the client, and this server is silent."""
+    try:
+        attempts.agreement.probe(server, deadline)
+    except TransportError as broken:
+        # Only the probe was sent, and not the request.
+        broken.is_sent = False
+        raise error_without_response(request, broken, server.name) from None

@@ -1,0 +1,184 @@
+"""A copy of some entries, which a thread keeps up to date from the events of a watch.
+
+The copy avoids two false pictures of the registry:
+
+- The state arrives in pages. They are collected and applied together, so that readers never see a
+  partial state.
+- An unsure server may be missing live entries, because their holders have failed over or have not
+  yet restored them after a restart. So unless an entry was explicitly deleted, it stays listed
+  until a sure server confirms that it is gone (protocol H4). A `cp` server is always sure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import threading
+import time
+from typing import Callable, NamedTuple
+
+from .. import aio
+from ..entries import Change, Entry, Event
+from ..listing import Listing
+from ..runtime import background
+from .watch import Watch
+
+#: The longest single wait, in seconds. A signal that another thread receives is handled only
+#: between waits.
+WAIT_MAX = 0.25
+
+
+class _Key(NamedTuple):
+    """The identity of an entry. A name has an empty group, so names sort before members."""
+
+    group: str
+    member: str
+    name: str
+
+    @classmethod
+    def of(cls, entry: Entry) -> _Key:
+        return cls(entry.group, entry.member, entry.name)
+
+
+class LocalCopy:
+    """The state that a view shares with its thread. The first wait starts that thread."""
+
+    def __init__(self, watch: Watch) -> None:
+        self.is_closed = False
+        #: The error that has ended the watch. Every later wait raises it.
+        self.error: Exception | None = None
+        #: Called after each change, an error or `close`. They must not block.
+        self.listeners: set[Callable[[], None]] = set()
+
+        self._watch = watch
+        self._process = os.getpid()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._thread: threading.Thread | None = None
+
+        self._entries: dict[_Key, Entry] = {}
+        #: The sorted entries, computed only when somebody reads them.
+        self._sorted: Listing | None = None
+        #: The entries that are still listed here, although the server does not show them.
+        self._missing: set[_Key] = set()
+        #: The pages of the state that is being received, or None once the state is complete.
+        self._pages: list[Entry] | None = []
+        #: True once the first state is complete.
+        self._has_state = False
+
+        self._is_server_sure = True
+        #: Follows `_is_server_sure` only once the state of that server has arrived.
+        self._are_entries_sure = True
+
+    def wait_for_change(self, known: list[Entry] | None, timeout: float | None) -> Listing | None:
+        """Waits until the entries differ from `known`, and returns them. The caller must not change
+        the list. Returns None after `timeout` seconds, or if the copy is closed."""
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        with self._lock:
+            while not self.is_closed:
+                self._thread = self._thread or background.start("view", self._follow)
+                if self.error:
+                    # The traceback would otherwise grow each time that the error is raised.
+                    raise self.error.with_traceback(None)
+
+                if self._has_state and self._listing() != known:
+                    return self._listing()
+                if time.monotonic() >= deadline:
+                    break
+                self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
+        return None
+
+    async def wait_for_change_async(self, known: list[Entry] | None) -> Listing | None:
+        """Like `wait_for_change`, for asyncio."""
+        # A reader that always finds a change must not starve the other tasks.
+        await asyncio.sleep(0)
+
+        while True:
+            # Listen before looking, so that no change is missed in between.
+            changed = aio.Signal()
+            self.listeners.add(changed.set)
+            try:
+                entries = self.wait_for_change(known, timeout=0)
+                if entries is not None or self.is_closed:
+                    return entries
+                await changed.wait_async()
+            finally:
+                self.listeners.discard(changed.set)
+
+    def find(self, *, group: str = "", member: str = "", name: str = "") -> Entry | None:
+        with self._lock:
+            return self._entries.get(_Key(group, member, name))
+
+    def close(self) -> None:
+        # A forked process must not shut down its parent's connection.
+        if self._process == os.getpid():
+            self._watch.close()
+            self.is_closed = True
+            self._notify()
+
+    def _listing(self) -> Listing:
+        if self._sorted is None:
+            entries = [self._entries[key] for key in sorted(self._entries)]
+            self._sorted = Listing(entries, self._are_entries_sure)
+        return self._sorted
+
+    def _follow(self) -> None:
+        try:
+            for event in self._watch:
+                with self._lock:
+                    self._apply(event)
+                    self._sorted = None
+                self._notify()
+            self.close()
+        except Exception as error:
+            self.error = error
+            self._notify()
+
+    def _notify(self) -> None:
+        with self._lock:
+            self._changed.notify_all()
+        for listener in self.listeners.copy():
+            listener()
+
+    def _apply(self, event: Event) -> None:
+        if event.kind in ("sure", "unsure"):
+            self._is_server_sure = event.kind == "sure"
+        elif event.kind == "resync":
+            self._pages = []
+
+        # Until the new state is complete, readers keep seeing the previous entries.
+        if self._pages is not None:
+            self._pages += event.entries
+            if event.kind != "synced":
+                return
+            self._apply_state(self._pages)
+            self._pages = None
+
+        for change in event.changes:
+            self._apply_change(change)
+
+        # Only a sure server can show that a missing entry is really gone.
+        self._are_entries_sure = self._is_server_sure
+        while self._is_server_sure and self._missing:
+            self._entries.pop(self._missing.pop(), None)
+
+    def _apply_state(self, entries: list[Entry]) -> None:
+        state = {_Key.of(entry): entry for entry in entries}
+        self._missing = self._entries.keys() - state.keys()
+        self._entries.update(state)
+        self._has_state = True
+
+    def _apply_change(self, change: Change) -> None:
+        if not change.entry:
+            return
+
+        key = _Key.of(change.entry)
+        if change.kind in ("registered", "updated", "joined"):
+            self._entries[key] = change.entry
+            self._missing.discard(key)
+        elif change.data.get("reason") == "lease_expired":
+            # The holder may be renewing its lease at a server that this one cannot reach.
+            self._missing.add(key)
+        elif change.kind in ("ended", "left"):
+            self._entries.pop(key, None)
