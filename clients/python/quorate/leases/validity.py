@@ -25,7 +25,7 @@ class Validity:
       may already have acted on the expiry.
     - `confirmed_until` is a value that `until` has had, for this lease or one that it has replaced.
       So the application never relies on more time than a server has granted.
-    - A lease is replaced only after it has ended, so the client never relies on two at a time.
+    - A lease is replaced only after it has ended, so the client never extends two leases at a time.
     """
 
     def __init__(
@@ -35,8 +35,8 @@ class Validity:
         self.sent = sent
         #: The time until which the lease is alive, whichever entries are bound to it.
         self.until = sent + TRUSTED * expires_in
-        #: The time until which the lease also holds all its names, and `Lease.valid` is true. It
-        #: stays behind `until` while a name has to be restored.
+        #: The holder's deadline, until which `Lease.valid` is true unless the lease is lost. It is
+        #: not extended while a name has to be restored, and so falls behind `until`.
         self.confirmed_until = self.until if inherited_until is None else inherited_until
         self._first_confirmed_until = self.confirmed_until
         self._is_over = False
@@ -60,7 +60,8 @@ class Validity:
         self.confirmed_until = self.until
 
     def end(self) -> None:
-        """Ends the lease early, for example because a server does not know it."""
+        """Ends the lease early, for example because a server does not know it. The holder's
+        deadline stays, which gives the client that long to replace the lease unnoticed."""
         self._is_over = True
 
     def successor(self, sent: float, expires_in: float) -> Validity:

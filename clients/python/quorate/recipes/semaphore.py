@@ -216,7 +216,7 @@ class _Waiter:
                 return
             self._check_deadline(reason, has_tried=is_listed)
 
-            # The view normally lists a join within moments. Any other wait may be long.
+            # Keep the pool's thread only while waiting for the view to list the join.
             if is_listed or newest is None:
                 self._pool.detach()
             self._log_waiting(reason)

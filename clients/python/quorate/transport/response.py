@@ -107,7 +107,7 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         broken = TransportError("unreadable", detail, is_sent=True)
         return error_without_response(request, broken, endpoint)
 
-    # Only a request that has reached the registry gets a position.
+    # A rejection by the registry has a position, unlike an error such as `unauthorized`.
     position = response.headers.get("quorate-revision")
     if position and response.status < 500:
         rejection = Refused(*description, retryable)
