@@ -7,6 +7,7 @@ from unittest import mock
 
 import quorate
 from quorate.leases import renewal
+from quorate.session import POOL_SIZE
 from quorate.transport.request import Request
 
 from .servers import SOON, TTL, ClusterTest
@@ -95,7 +96,14 @@ class RenewerTest(ClusterTest):
 
     def test_queued_joins_do_not_time_out_one_after_another(self):
         client = self.closing(quorate.Client("127.0.0.1:1", timeout=0.05))
-        client.call_timed = requests = mock.Mock(wraps=client.call_timed)
+        all_queued, call_timed = threading.Event(), client.call_timed
+
+        def call_once_all_are_queued(*arguments):
+            # A join that is queued after the latest failure rightly gets a request of its own.
+            all_queued.wait(SOON)
+            return call_timed(*arguments)
+
+        client.call_timed = requests = mock.Mock(side_effect=call_once_all_are_queued)
 
         async def join(member):
             with contextlib.suppress(quorate.NotApplied):
@@ -103,7 +111,12 @@ class RenewerTest(ClusterTest):
                     self.fail("no server has responded")
 
         async def main():
-            await asyncio.gather(*[join(str(at)) for at in range(500)])
+            joins = asyncio.gather(*[join(str(at)) for at in range(500)])
+            # Each task runs until it has queued its join, before this one continues.
+            await asyncio.sleep(0)
+            all_queued.set()
+            await joins
 
         asyncio.run(asyncio.wait_for(main(), SOON))
-        self.assertLess(requests.call_count, 250)
+        # The breaker opens after POOL_SIZE failures. Each other thread may have one more in flight.
+        self.assertLess(requests.call_count, 2 * POOL_SIZE)
