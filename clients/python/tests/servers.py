@@ -98,9 +98,9 @@ class ClusterTest(WaitingTest):
     def keep_alives(self, lease, count):
         """Waits until `count` more keep-alives have extended a lease."""
         for _ in range(count):
-            sent = lease._validity.sent
+            sent = lease.state.validity.sent
             self.until(
-                "a keep-alive", lambda sent=sent: lease.check() or lease._validity.sent > sent
+                "a keep-alive", lambda sent=sent: lease.check() or lease.state.validity.sent > sent
             )
 
 
