@@ -12,8 +12,9 @@ use tokio::time::Instant;
 
 use crate::error::{AccessError, CallError, CommandError, Error, IoError};
 use crate::event::{ClientEvent, EventHandler, MoveReason};
-use crate::transport::access::{Access, AccessToken, UrlError};
+use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
+use crate::transport::endpoint::UrlError;
 use crate::transport::env::ClientEnv;
 use crate::transport::failover::{Attempt, Attempts, Position, Servers};
 use crate::transport::options::CallOptions;

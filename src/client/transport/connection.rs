@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsConnector, rustls};
 
-use super::access::Endpoint;
+use super::endpoint::Endpoint;
 use super::env::{ByteStream, ClientEnv};
 use crate::error::{Cause, IoError};
 

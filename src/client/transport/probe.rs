@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::access::Endpoint;
 use super::connection::{cause, open_stream};
+use super::endpoint::Endpoint;
 use super::env::ByteStream;
 use crate::error::Cause;
 

@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::response::Parts;
 use hyper::{Method, Request};
-use quorate_api::{ClusterStatus, FailureReason, NodeId, header};
+use quorate_api::header;
 use quorate_resolver::Host;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
-use super::access::{Access, AccessToken, Endpoint, UrlError};
+use super::access::{Access, AccessToken};
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
+use super::endpoint::{Endpoint, UrlError};
 use super::env::ClientEnv;
 use super::options::CallOptions;
 use super::pool::ConnectionPool;
@@ -122,7 +122,7 @@ impl ServerClient {
         }
     }
 
-    async fn request_here<T, E: CallError>(
+    pub(super) async fn request_here<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
         options: &CallOptions,
@@ -132,54 +132,6 @@ impl ServerClient {
             .await
             .map_err(E::from_command_error)?;
         (call.read)(&response)
-    }
-
-    /// Applies a membership change through this server. The leader does not accept forwarded
-    /// membership changes, so if this server is a follower, the client looks for the leader among
-    /// its `endpoints`. Failing that, it transfers leadership to this server and tries again.
-    pub(crate) async fn request_at_leader<T, E: CallError>(
-        &self,
-        call: &Call<'_, T, E>,
-        removes: Option<NodeId>,
-        endpoints: &[&ServerClient],
-        timeout: Duration,
-    ) -> Result<T, CommandError> {
-        let deadline = Instant::now() + timeout;
-        let left = || CallOptions::with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let rejected = match self.request_here(call, &left()).await.map_err(E::into_command_error) {
-            Err(
-                error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. })),
-            ) => error,
-            result => return result,
-        };
-        let here =
-            self.request_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
-        let searches = endpoints.iter().map(|endpoint| endpoint.find_leader(&here));
-        let search = first_found(searches.collect());
-        if let Ok(Some(leader)) = timeout_at(deadline - left().timeout / 2, search).await {
-            return leader.request_here(call, &left()).await.map_err(E::into_command_error);
-        }
-        // A leader cannot remove itself.
-        if removes == Some(here.node)
-            || self.request_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
-        {
-            return Err(rejected);
-        }
-        self.request_here(call, &left()).await.map_err(E::into_command_error)
-    }
-
-    /// Returns a client of the address of this endpoint at which a cluster's leader responds.
-    async fn find_leader(&self, of: &ClusterStatus) -> Option<ServerClient> {
-        let searches = FuturesUnordered::new();
-        for address in self.host().addresses().await.ok()?.iter() {
-            let server = self.at_address(*address);
-            searches.push(async move {
-                let options = CallOptions::default();
-                let there = server.request_here(&Call::cluster(), &options).await.ok()?;
-                (there.cluster == of.cluster && Some(there.node) == of.leader).then_some(server)
-            });
-        }
-        first_found(searches).await
     }
 
     /// Sends a `GET` for a raw path. Returns the status and the body.
@@ -351,17 +303,6 @@ impl ServerClient {
     fn keep(&self, connection: Connection, response: Response) -> Response {
         self.idle.put(connection);
         response
-    }
-}
-
-/// Runs searches concurrently, until one of them finds something.
-async fn first_found<T>(
-    mut searches: FuturesUnordered<impl Future<Output = Option<T>>>,
-) -> Option<T> {
-    loop {
-        if let Some(found) = searches.next().await? {
-            return Some(found);
-        }
     }
 }
 

@@ -1,11 +1,14 @@
 //! Tests of the order, the timeouts and the combined result of a request's attempts.
 
+use std::net::SocketAddr;
+
 use quorate_api::Code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::IoError;
+use crate::error::IoError;
+use crate::event::EventHandler;
 use crate::transport::backoff::{PAUSE_MAX, PAUSE_MIN};
 
 const LONG: Duration = Duration::from_secs(60);
