@@ -1,4 +1,11 @@
 //! The client of a cluster, which sends each request to an available server.
+//!
+//! A request makes attempts at one server after another, until one succeeds or the deadline has
+//! passed. The loop is `Client::ask_servers`, and `transport::failover` makes its decisions: which
+//! server is next, how much time it gets, and whether a retry is safe. Reads and keep-alives take
+//! the loop in `hedge.rs` instead, which does not cancel a slow attempt.
+//!
+//! The requests come first in this file, then the settings of a client, and last its builder.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,11 +23,12 @@ use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
 use crate::transport::endpoint::UrlError;
 use crate::transport::env::ClientEnv;
-use crate::transport::failover::{Attempt, Attempts, Position, Servers};
+use crate::transport::failover::{Attempt, Attempts, Position, Rounds, Servers};
 use crate::transport::options::CallOptions;
 use crate::transport::reload::Source;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 use crate::transport::server_client::ServerClient;
+use crate::transport::tls::IdentitySources;
 
 /// A client of one registry. Clones are cheap, and share their connections.
 ///
@@ -46,10 +54,234 @@ use crate::transport::server_client::ServerClient;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Client {
+    /// The servers, and the choice among them, which all clones share.
     servers: Arc<Servers>,
     mode: Mode,
     options: CallOptions,
-    once: bool,
+    rounds: Rounds,
+}
+
+/// Low-level requests. A rejection by the registry is a result, not an error.
+impl Client {
+    /// Sends a request to one server after another, until one returns a result or the timeout
+    /// expires.
+    pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
+        let (value, _) = self.call_at(call).await?;
+        Ok(value)
+    }
+
+    /// Sends a request, and also returns the server that responded.
+    pub(crate) async fn call_at<T, E: CallError>(
+        &self,
+        call: Call<'_, T, E>,
+    ) -> Result<(T, Position), Error> {
+        if call.resend.is_hedged() {
+            let no_delay_limit = Duration::MAX;
+            return self.call_hedged(call, self.options.timeout, no_delay_limit).await;
+        }
+
+        let call = &call;
+        self.ask_servers(call.resend, |server, options| async move {
+            match call.target {
+                Target::AnyNode => server.attempt(call, &options).await,
+                Target::Leader { removes } => {
+                    let endpoints: Vec<&ServerClient> = self.servers.endpoints().collect();
+                    let request =
+                        server.request_at_leader(call, removes, &endpoints, options.timeout);
+                    request.await.map_err(E::from_command_error)
+                }
+            }
+        })
+        .await
+    }
+
+    /// Tries one server after another, until one returns a result or the timeout expires. `send`
+    /// makes one attempt, and has to end within the timeout of the options that it is given.
+    pub(crate) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
+        &self,
+        resend: Resend,
+        send: impl Fn(Arc<ServerClient>, CallOptions) -> F,
+    ) -> Result<(T, Position), Error> {
+        let mut attempts = self.attempts(self.options.timeout, resend);
+        let mut longest_attempt = Duration::ZERO;
+        loop {
+            let began = Instant::now();
+            let result = match attempts.next().await {
+                Ok(Attempt { client, timeout, connect_timeout }) => {
+                    let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
+                    send(client, options).await.map_err(E::into_command_error)
+                }
+                // A lookup or a probe has failed, so the request itself was not sent.
+                Err(cause) => Err(CommandError::NotApplied(cause)),
+            };
+            let this_attempt = began.elapsed();
+            longest_attempt = longest_attempt.max(this_attempt);
+
+            let Some(final_result) = attempts.finish(result).await else { continue };
+
+            // The next command allows for this much time, so that its attempts are not cancelled
+            // just before a distant server responds (protocol H10).
+            if !E::IS_QUERY {
+                let time = if final_result.is_ok() { this_attempt } else { longest_attempt };
+                self.servers.note_command_time(time);
+            }
+
+            let value = final_result.map_err(final_error::<E>)?;
+            return Ok((value, attempts.server()));
+        }
+    }
+
+    /// Executes one command in this client's mode.
+    pub async fn execute(&self, action: &Action) -> Result<Reply<Outcome>, Error> {
+        self.call(Call::execute(self.mode, action)).await
+    }
+
+    /// Runs one query in this client's mode. If the server is unsure, briefly tries the other
+    /// servers for a sure response.
+    pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {
+        let deadline = Instant::now() + self.options.timeout;
+        let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
+
+        // `may_delay_request` counts the search, and lets only an occasional request make one.
+        if is_sure(&reply) || !self.servers.may_delay_request() {
+            return Ok(reply);
+        }
+
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = BRIEF_SEARCH_TIMEOUT.min(left);
+        let options = CallOptions { timeout, ..self.options.clone() };
+        match search::ask_others(&self.servers, server, query, &options, is_sure).await {
+            Some((sure_reply, sure_server)) => {
+                self.servers.move_on(server, sure_server, MoveReason::Unsure);
+                Ok(sure_reply)
+            }
+            None => Ok(reply),
+        }
+    }
+
+    /// Runs a query, and follows a list to its end, regardless of its `limit`. Each page has its
+    /// own timeout. The reply has the first page's revision, and is sure only if all pages are.
+    pub async fn query_all(&self, mut query: Query) -> Result<Reply<QueryResult>, Error> {
+        if let Some(page) = query.page_mut() {
+            page.limit = PAGE_LIMIT_MAX;
+        }
+
+        let mut all = self.query(&query).await?;
+        while let Some(next) = all.value.next()
+            && let Some(page) = query.page_mut()
+        {
+            page.after = Some(next.to_owned());
+            let reply = self.query(&query).await?;
+            all.value = all.value.followed_by(reply.value);
+            all.provenance = all.provenance.followed_by(reply.provenance);
+        }
+        Ok(all)
+    }
+
+    /// Starts the attempts of one request, whose deadline is `timeout` from now.
+    pub(crate) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
+        self.servers.attempts(timeout, resend, self.rounds)
+    }
+
+    pub(crate) fn env(&self) -> &dyn ClientEnv {
+        self.servers.env()
+    }
+
+    pub(crate) fn servers(&self) -> &Servers {
+        &self.servers
+    }
+}
+
+fn is_sure(reply: &Reply<QueryResult>) -> bool {
+    Standing::of(&reply.provenance) == Standing::Sure
+}
+
+/// Returns the error that the application sees. The failed attempts of a query count as "not
+/// applied", but a query has nothing to apply, so it fails with [`Error::NoResponse`].
+pub(crate) fn final_error<E: CallError>(error: Error) -> Error {
+    match error {
+        Error::NotApplied(causes) if E::IS_QUERY => Error::NoResponse(causes),
+        error => error,
+    }
+}
+
+/// The settings of a client. A method that changes a setting returns a copy.
+impl Client {
+    /// Returns a builder with the default settings. It needs at least one endpoint.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+
+    /// Returns the mode of this client's requests, which is `cp` by default.
+    pub fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Returns the URLs of the servers, in the order in which they are tried.
+    pub fn endpoints(&self) -> impl Iterator<Item = &str> {
+        self.servers.endpoints().map(ServerClient::url)
+    }
+
+    /// Returns a client that uses this mode on the same servers.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_mode(&self, mode: Mode) -> Self {
+        Self { mode, ..self.clone() }
+    }
+
+    /// Returns a client that sends another access token, over the same connections. For a single
+    /// request, [`Call::with_access_token`] is cheaper.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_access_token(&self, token: &AccessToken) -> Self {
+        Self { servers: Arc::new(self.servers.with_access_token(token)), ..self.clone() }
+    }
+
+    /// Sets the timeout of a request, including all retries.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        self.with_options(CallOptions { timeout, ..self.options.clone() })
+    }
+
+    /// Sets the consistency of queries.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        self.with_options(CallOptions { consistency: Some(consistency), ..self.options.clone() })
+    }
+
+    /// Accepts query results only from servers that have applied this revision. This provides
+    /// read-your-writes consistency across servers.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_min_revision(&self, revision: Revision) -> Self {
+        self.with_options(CallOptions { min_revision: Some(revision), ..self.options.clone() })
+    }
+
+    /// `ap`: includes hidden entries, whose lease is kept alive on an unreachable node.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_hidden(&self) -> Self {
+        self.with_options(CallOptions { include_hidden: true, ..self.options.clone() })
+    }
+
+    /// `ap`: makes each write wait until this many nodes have stored it.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_acks(&self, nodes: usize) -> Self {
+        self.with_options(CallOptions { acks: Some(nodes), ..self.options.clone() })
+    }
+
+    /// Tries each server at most once per request, instead of retrying until the deadline.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn without_retries(&self) -> Self {
+        Self { rounds: Rounds::One, ..self.clone() }
+    }
+
+    /// Replaces all request options.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn with_options(&self, options: CallOptions) -> Self {
+        Self { options, ..self.clone() }
+    }
+
+    /// Returns the request options. The timeout covers all attempts of a request.
+    pub fn options(&self) -> &CallOptions {
+        &self.options
+    }
 }
 
 /// The settings of a new [`Client`].
@@ -63,7 +295,7 @@ pub struct ClientBuilder {
     credential: Option<Source>,
     cluster_id: String,
     roots: Option<Source>,
-    identity: Option<[Source; 2]>,
+    identity: Option<IdentitySources>,
     events: EventHandler,
     env: Option<Arc<dyn ClientEnv>>,
 }
@@ -80,7 +312,7 @@ impl fmt::Debug for ClientBuilder {
     }
 }
 
-/// Why a [`Client`] cannot be built.
+/// The reason why a [`Client`] cannot be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
@@ -167,7 +399,9 @@ impl ClientBuilder {
         certificate: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
-        self.identity = Some([certificate.into(), key.into()].map(Source::Bytes));
+        let certificate = Source::Bytes(certificate.into());
+        let key = Source::Bytes(key.into());
+        self.identity = Some(IdentitySources { certificate, key });
         self
     }
 
@@ -178,7 +412,9 @@ impl ClientBuilder {
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
     ) -> Self {
-        self.identity = Some([certificate.into(), key.into()].map(Source::File));
+        let certificate = Source::File(certificate.into());
+        let key = Source::File(key.into());
+        self.identity = Some(IdentitySources { certificate, key });
         self
     }
 
@@ -189,6 +425,7 @@ impl ClientBuilder {
         self
     }
 
+    /// Replaces the network, the clock and the randomness, for the simulation.
     #[doc(hidden)]
     pub fn env(mut self, env: Arc<dyn ClientEnv>) -> Self {
         self.env = Some(env);
@@ -205,245 +442,32 @@ impl ClientBuilder {
             Some(Source::File(path)) => access = access.credential_file(path)?,
             None => {}
         }
-        match self.roots {
-            Some(roots) => access = access.tls_from(Some(roots), self.identity)?,
-            None if self.identity.is_some() => {
-                return Err(AccessError::Identity(IoError::other(
-                    "a CA certificate is needed, too",
-                ))
-                .into());
-            }
-            None => {}
+
+        if self.roots.is_some() {
+            access = access.tls_from(self.roots, self.identity)?;
+        } else if self.identity.is_some() {
+            let reason = IoError::other("a CA certificate is needed, too");
+            return Err(AccessError::Identity(reason).into());
         }
+
         if self.endpoints.is_empty() {
             return Err(BuildError::NoEndpoint);
         }
-        let callers = self
-            .endpoints
-            .iter()
-            .map(|url| ServerClient::with_access(url, &access))
-            .collect::<Result<_, _>>()?;
+        let mut clients = Vec::new();
+        for url in &self.endpoints {
+            clients.push(ServerClient::with_access(url, &access)?);
+        }
+        let mut servers = Servers::new(clients, self.events);
+        if self.shuffles {
+            servers.shuffle();
+        }
+
         let mut options = CallOptions::default();
         if let Some(timeout) = self.timeout {
             options.timeout = timeout;
         }
-        let mut servers = Servers::new(callers, self.events);
-        if self.shuffles {
-            servers.shuffle();
-        }
-        let servers = Arc::new(servers);
-        Ok(Client { servers, mode: self.mode.unwrap_or(Mode::Cp), options, once: false })
-    }
-}
-
-/// The settings of a client. Each of these methods returns a changed copy.
-impl Client {
-    /// Returns a builder with the default settings. It needs at least one endpoint.
-    pub fn builder() -> ClientBuilder {
-        ClientBuilder::default()
-    }
-
-    /// Returns the mode of this client's requests, which is `cp` by default.
-    pub fn mode(&self) -> Mode {
-        self.mode
-    }
-
-    /// Returns the URLs of the servers, in the order in which they are tried.
-    pub fn endpoints(&self) -> impl Iterator<Item = &str> {
-        self.servers.endpoints().map(ServerClient::url)
-    }
-
-    /// Returns a client that uses this mode on the same servers.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_mode(&self, mode: Mode) -> Self {
-        Self { mode, ..self.clone() }
-    }
-
-    /// Returns a client that sends another access token, over the same connections. For a single
-    /// request, [`Call::with_access_token`] is cheaper.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_access_token(&self, token: &AccessToken) -> Self {
-        Self { servers: Arc::new(self.servers.with_access_token(token)), ..self.clone() }
-    }
-
-    /// Sets the timeout of a request, including all retries.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { options: CallOptions { timeout, ..self.options.clone() }, ..self.clone() }
-    }
-
-    /// Sets the consistency of queries.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_consistency(&self, consistency: Consistency) -> Self {
-        Self {
-            options: CallOptions { consistency: Some(consistency), ..self.options.clone() },
-            ..self.clone()
-        }
-    }
-
-    /// Accepts query results only from servers that have applied this revision. This provides
-    /// read-your-writes consistency across servers.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_min_revision(&self, revision: Revision) -> Self {
-        Self {
-            options: CallOptions { min_revision: Some(revision), ..self.options.clone() },
-            ..self.clone()
-        }
-    }
-
-    /// `ap`: includes hidden entries, whose lease is kept alive on an unreachable node.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_hidden(&self) -> Self {
-        Self {
-            options: CallOptions { include_hidden: true, ..self.options.clone() },
-            ..self.clone()
-        }
-    }
-
-    /// `ap`: makes each write wait until this many nodes have stored it.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_acks(&self, nodes: usize) -> Self {
-        Self { options: CallOptions { acks: Some(nodes), ..self.options.clone() }, ..self.clone() }
-    }
-
-    /// Tries each server at most once per request, instead of retrying until the deadline.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn without_retries(&self) -> Self {
-        Self { once: true, ..self.clone() }
-    }
-
-    /// Replaces all request options.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn with_options(&self, options: CallOptions) -> Self {
-        Self { options, ..self.clone() }
-    }
-
-    /// Returns the request options. The timeout covers all attempts of a request.
-    pub fn options(&self) -> &CallOptions {
-        &self.options
-    }
-}
-
-/// Low-level requests. A rejection by the registry is a result, not an error.
-impl Client {
-    /// Sends a request to one server after another, until one returns a result or the timeout
-    /// expires.
-    pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
-        Ok(self.call_at(call).await?.0)
-    }
-
-    /// Sends a request, and also returns the server that responded.
-    pub(crate) async fn call_at<T, E: CallError>(
-        &self,
-        call: Call<'_, T, E>,
-    ) -> Result<(T, Position), Error> {
-        if call.resend.is_hedged() {
-            return self.call_hedged(call, self.options.timeout, Duration::MAX).await;
-        }
-        self.ask_servers(call.resend, |caller, options| {
-            let call = &call;
-            async move {
-                let Target::Leader { removes } = call.target else {
-                    return caller.attempt(call, &options).await;
-                };
-                let endpoints = Vec::from_iter(self.servers.endpoints());
-                let result = caller.request_at_leader(call, removes, &endpoints, options.timeout);
-                result.await.map_err(E::from_command_error)
-            }
-        })
-        .await
-    }
-
-    /// Executes one command in this client's mode.
-    pub async fn execute(&self, action: &Action) -> Result<Reply<Outcome>, Error> {
-        self.call(Call::execute(self.mode, action)).await
-    }
-
-    /// Runs one query in this client's mode. If the server is unsure, briefly tries the other
-    /// servers for a sure response.
-    pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {
-        let deadline = Instant::now() + self.options.timeout;
-        let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
-        if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_request() {
-            let timeout =
-                BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-            let options = CallOptions { timeout, ..self.options.clone() };
-            let is_sure =
-                |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) == Standing::Sure;
-            let found = search::ask_others(&self.servers, server, query, &options, is_sure);
-            if let Some((reply, sure)) = found.await {
-                self.servers.move_on(server, sure, MoveReason::Unsure);
-                return Ok(reply);
-            }
-        }
-        Ok(reply)
-    }
-
-    /// Runs a query, and follows a list to its end, regardless of its `limit`. Each page has its
-    /// own timeout. The reply has the first page's revision, and is sure only if all pages are.
-    pub async fn query_all(&self, mut query: Query) -> Result<Reply<QueryResult>, Error> {
-        if let Some(page) = query.page_mut() {
-            page.limit = PAGE_LIMIT_MAX;
-        }
-        let mut all = self.query(&query).await?;
-        while let Some(next) = all.value.next()
-            && let Some(page) = query.page_mut()
-        {
-            page.after = Some(next.to_owned());
-            let reply = self.query(&query).await?;
-            all.value = all.value.followed_by(reply.value);
-            all.provenance = all.provenance.followed_by(reply.provenance);
-        }
-        Ok(all)
-    }
-
-    /// Tries one server after another, until one returns a result or the timeout expires.
-    pub(crate) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
-        &self,
-        resend: Resend,
-        attempt: impl Fn(Arc<ServerClient>, CallOptions) -> F,
-    ) -> Result<(T, Position), Error> {
-        let mut attempts = self.attempts(self.options.timeout, resend);
-        let mut longest = Duration::ZERO;
-        loop {
-            let began = Instant::now();
-            let result = match attempts.next().await {
-                Ok(Attempt { caller, timeout, connect_timeout }) => {
-                    let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
-                    attempt(caller, options).await.map_err(E::into_command_error)
-                }
-                Err(cause) => Err(CommandError::NotApplied(cause)),
-            };
-            let time = began.elapsed();
-            longest = longest.max(time);
-
-            if let Some(result) = attempts.finish(result).await {
-                if !E::IS_QUERY {
-                    self.servers.note_command_time(if result.is_ok() { time } else { longest });
-                }
-                return result.map(|value| (value, attempts.server())).map_err(final_error::<E>);
-            }
-        }
-    }
-
-    pub(crate) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
-        self.servers.attempts(timeout, resend, self.once)
-    }
-
-    pub(crate) fn env(&self) -> &dyn ClientEnv {
-        self.servers.env()
-    }
-
-    pub(crate) fn servers(&self) -> &Servers {
-        &self.servers
-    }
-}
-
-/// Converts the combined failures of a request, because a query has no outcome.
-pub(crate) fn final_error<E: CallError>(error: Error) -> Error {
-    match error {
-        Error::NotApplied(causes) if E::IS_QUERY => Error::NoResponse(causes),
-        error => error,
+        let mode = self.mode.unwrap_or(Mode::Cp);
+        Ok(Client { servers: Arc::new(servers), mode, options, rounds: Rounds::UntilDeadline })
     }
 }
 

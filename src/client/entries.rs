@@ -1,4 +1,11 @@
 //! Names and memberships: registering, joining, looking up, listing and deleting.
+//!
+//! Each method parses its arguments, sends one command or query through [`Client::execute`] or
+//! [`Client::query`], and narrows the general reply to the type that this request can have. A
+//! rejection by the registry becomes [`Error::Rejected`] on the way.
+//!
+//! `register` and `join` have optional settings, so they return a builder. An invalid argument is
+//! kept in the builder, and reported by `send`.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,91 +20,6 @@ use crate::client::Client;
 use crate::error::{Cause, Causes, Error};
 use crate::transport::call::Call;
 
-/// A name, owner, id or metadata value, or a string that is parsed as one.
-pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}
-
-impl<T, I: TryInto<T, Error: Into<Error>>> IntoIdent<T> for I {}
-
-pub(crate) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
-    from.try_into().map_err(Into::into)
-}
-
-/// A name or membership that was granted to the caller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct GrantedEntry {
-    /// The entry after the request, including its fencing token.
-    pub entry: Entry,
-    /// True if this request created the grant, and false if the caller already held it.
-    pub new: bool,
-    /// `ap`: the owner on the other side of a partition. One of the two owners loses the name when
-    /// the partition heals.
-    pub hides: Option<HiddenOwner>,
-    /// The revision that the responding server had applied.
-    pub revision: Revision,
-    /// How current the responding server was, and how far the write was replicated.
-    pub provenance: Provenance,
-}
-
-/// One page of a list.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ListPage<T> {
-    /// The items of this page. A page before the last one may be short or empty.
-    pub items: Vec<T>,
-    /// The `after` of the next page, or `None` at the end.
-    pub next: Option<String>,
-    /// The revision of the list. A watch that begins after this revision misses nothing.
-    pub revision: Revision,
-    /// False if the page comes from an unsure `ap` server, and may lack live entries.
-    pub is_sure: bool,
-}
-
-impl<T> ListPage<T> {
-    pub(crate) fn new(
-        items: Vec<T>,
-        next: Option<String>,
-        revision: Revision,
-        provenance: Provenance,
-    ) -> Self {
-        Self { items, next, revision, is_sure: provenance.is_sure != Some(false) }
-    }
-}
-
-/// All pages of a list. It dereferences to its items.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Listing<T> {
-    /// The items of all pages, in order.
-    pub items: Vec<T>,
-    /// False if the list comes from an `ap` server that has just started or is partitioned. You can
-    /// use the items, but do not conclude that other entries are gone.
-    pub is_sure: bool,
-}
-
-impl<T> Deref for Listing<T> {
-    type Target = Vec<T>;
-
-    fn deref(&self) -> &Vec<T> {
-        &self.items
-    }
-}
-
-impl<T> DerefMut for Listing<T> {
-    fn deref_mut(&mut self) -> &mut Vec<T> {
-        &mut self.items
-    }
-}
-
-impl<T> IntoIterator for Listing<T> {
-    type Item = T;
-    type IntoIter = std::vec::IntoIter<T>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.items.into_iter()
-    }
-}
-
 /// Names.
 impl Client {
     /// Registers a name for an owner, unless it has another owner. The returned request can be
@@ -107,7 +29,7 @@ impl Client {
         name: impl IntoIdent<Name>,
         owner: impl IntoIdent<Owner>,
     ) -> RegisterRequest<'_> {
-        let key = ident(name).and_then(|name| Ok((name, ident(owner)?)));
+        let key = ident_pair(name, owner);
         RegisterRequest {
             client: self,
             key,
@@ -119,7 +41,8 @@ impl Client {
 
     /// Returns the entry of a name, or `None` if the name is free.
     pub async fn whereis(&self, name: impl IntoIdent<Name>) -> Result<Option<Entry>, Error> {
-        single(self.query(&Query::Whereis { name: ident(name)?, token: None }).await?)
+        let query = Query::Whereis { name: ident(name)?, token: None };
+        optional_entry(self.query(&query).await?)
     }
 
     /// Returns whether this was the name's current fencing token when the server checked it. The
@@ -130,7 +53,8 @@ impl Client {
         name: impl IntoIdent<Name>,
         token: Token,
     ) -> Result<bool, Error> {
-        match self.query(&Query::Whereis { name: ident(name)?, token: Some(token) }).await?.value {
+        let query = Query::Whereis { name: ident(name)?, token: Some(token) };
+        match self.query(&query).await?.value {
             QueryResult::Entry(_) => Ok(true),
             QueryResult::Rejected(Rejection::NotFound | Rejection::TokenStale { .. }) => Ok(false),
             other => Err(unexpected_result(other)),
@@ -144,27 +68,31 @@ impl Client {
         name: impl IntoIdent<Name>,
         token: impl Into<Option<Token>>,
     ) -> Result<DeleteOutcome, Error> {
-        ended(self.execute(&Action::Unregister { name: ident(name)?, token: token.into() }).await?)
+        let action = Action::Unregister { name: ident(name)?, token: token.into() };
+        ended(self.execute(&action).await?)
     }
 
     /// Acknowledges a conflict record, so that its loser is no longer notified. This is idempotent.
     pub async fn acknowledge_conflict(&self, id: &RecordId) -> Result<(), Error> {
-        let result = self.call(Call::acknowledge_conflict(id.as_str())).await.map(drop);
-        result.map_err(|error| match error {
-            Error::NoResponse(causes)
-                if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) =>
-            {
-                Error::rejected(Rejection::NotFound)
+        // This write is sent like a query, so its failures arrive as `NoResponse`.
+        let causes = match self.call(Call::acknowledge_conflict(id.as_str())).await {
+            Ok(_) => return Ok(()),
+            Err(Error::NoResponse(causes)) => causes,
+            Err(other) => return Err(other),
+        };
+
+        match causes.first() {
+            Cause::Rejected { code: Code::NotFound, .. } => {
+                Err(Error::rejected(Rejection::NotFound))
             }
             // A server that did not respond may have acknowledged the record.
-            Error::NoResponse(causes) => Error::Unknown(causes),
-            other => other,
-        })
+            _ => Err(Error::Unknown(causes)),
+        }
     }
 
     /// Lists a page of names, in byte order.
     pub async fn names(&self, page: Page) -> Result<ListPage<Entry>, Error> {
-        entries(self.query(&Query::Names { page }).await?)
+        page_of_entries(self.query(&Query::Names { page }).await?)
     }
 }
 
@@ -176,7 +104,7 @@ impl Client {
         group: impl IntoIdent<Group>,
         member: impl IntoIdent<Member>,
     ) -> JoinRequest<'_> {
-        let key = ident(group).and_then(|group| Ok((group, ident(member)?)));
+        let key = ident_pair(group, member);
         JoinRequest { client: self, key, meta: Ok(Meta::empty()), lease: None }
     }
 
@@ -186,14 +114,8 @@ impl Client {
         group: impl IntoIdent<Group>,
         member: impl IntoIdent<Member>,
     ) -> Result<Option<Entry>, Error> {
-        single(
-            self.query(&Query::Membership {
-                group: ident(group)?,
-                member: ident(member)?,
-                token: None,
-            })
-            .await?,
-        )
+        let query = Query::Membership { group: ident(group)?, member: ident(member)?, token: None };
+        optional_entry(self.query(&query).await?)
     }
 
     /// Deletes a membership. With a fencing token, only that grant is deleted, never a later one.
@@ -215,7 +137,8 @@ impl Client {
         group: impl IntoIdent<Group>,
         page: Page,
     ) -> Result<ListPage<Entry>, Error> {
-        entries(self.query(&Query::Members { group: ident(group)?, page, node: None }).await?)
+        let query = Query::Members { group: ident(group)?, page, node: None };
+        page_of_entries(self.query(&query).await?)
     }
 
     /// Lists all members of a group. A member that joins or leaves between two pages may be
@@ -223,7 +146,9 @@ impl Client {
     pub async fn all_members(&self, group: impl IntoIdent<Group>) -> Result<Listing<Entry>, Error> {
         let group = ident(group)?;
         let query = Query::Members { group: group.clone(), page: Page::default(), node: None };
-        let ListPage { items, is_sure, .. } = entries(self.query_all(query).await?)?;
+        let ListPage { items, is_sure, .. } = page_of_entries(self.query_all(query).await?)?;
+
+        // Warn only about the first unsure list in a row, because the caller may be polling.
         let was_sure = self.servers().was_list_sure.swap(is_sure, Relaxed);
         if was_sure && !is_sure {
             tracing::warn!(%group, "members may be missing, because the server is unsure");
@@ -343,6 +268,98 @@ impl JoinRequest<'_> {
     }
 }
 
+/// A name or membership that was granted to the caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GrantedEntry {
+    /// The entry after the request, including its fencing token.
+    pub entry: Entry,
+    /// True if this request created the grant, and false if the caller already held it.
+    pub new: bool,
+    /// `ap`: the owner on the other side of a partition. One of the two owners loses the name when
+    /// the partition heals.
+    pub hides: Option<HiddenOwner>,
+    /// The revision that the responding server had applied.
+    pub revision: Revision,
+    /// The responding server's report of how current it was, and how far the write has spread.
+    pub provenance: Provenance,
+}
+
+/// One page of a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListPage<T> {
+    /// The items of this page. A page before the last one may be short or empty.
+    pub items: Vec<T>,
+    /// The `after` of the next page, or `None` at the end.
+    pub next: Option<String>,
+    /// The revision of the list. A watch that begins after this revision misses nothing.
+    pub revision: Revision,
+    /// False if the page comes from an unsure `ap` server, and may lack live entries.
+    pub is_sure: bool,
+}
+
+impl<T> ListPage<T> {
+    pub(crate) fn new(
+        items: Vec<T>,
+        next: Option<String>,
+        revision: Revision,
+        provenance: Provenance,
+    ) -> Self {
+        Self { items, next, revision, is_sure: provenance.is_sure != Some(false) }
+    }
+}
+
+/// All pages of a list. It dereferences to its items.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing<T> {
+    /// The items of all pages, in order.
+    pub items: Vec<T>,
+    /// False if the list comes from an `ap` server that has just started or is partitioned. You can
+    /// use the items, but do not conclude that other entries are gone.
+    pub is_sure: bool,
+}
+
+impl<T> Deref for Listing<T> {
+    type Target = Vec<T>;
+
+    fn deref(&self) -> &Vec<T> {
+        &self.items
+    }
+}
+
+impl<T> DerefMut for Listing<T> {
+    fn deref_mut(&mut self) -> &mut Vec<T> {
+        &mut self.items
+    }
+}
+
+impl<T> IntoIterator for Listing<T> {
+    type Item = T;
+    type IntoIter = std::vec::IntoIter<T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.items.into_iter()
+    }
+}
+
+/// A name, owner, id or metadata value, or a string that is parsed as one.
+pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}
+
+impl<T, I: TryInto<T, Error: Into<Error>>> IntoIdent<T> for I {}
+
+/// Parses an argument. Fails with [`Error::Invalid`] if it is not valid.
+pub(crate) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
+    from.try_into().map_err(Into::into)
+}
+
+/// Parses the two arguments that identify a registration or a membership.
+fn ident_pair<A, B>(first: impl IntoIdent<A>, second: impl IntoIdent<B>) -> Result<(A, B), Error> {
+    Ok((ident(first)?, ident(second)?))
+}
+
+/// Narrows the reply to a registration or a join.
 pub(crate) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     let Reply { value, revision, provenance } = reply;
     match value {
@@ -356,6 +373,7 @@ pub(crate) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     }
 }
 
+/// Narrows the reply to a deletion.
 pub(crate) fn ended(reply: Reply<Outcome>) -> Result<DeleteOutcome, Error> {
     match reply.value {
         Outcome::Ended(end) => Ok(end),
@@ -363,7 +381,8 @@ pub(crate) fn ended(reply: Reply<Outcome>) -> Result<DeleteOutcome, Error> {
     }
 }
 
-fn single(reply: Reply<QueryResult>) -> Result<Option<Entry>, Error> {
+/// Narrows the reply to a lookup. A missing entry is not an error.
+fn optional_entry(reply: Reply<QueryResult>) -> Result<Option<Entry>, Error> {
     match reply.value {
         QueryResult::Entry(entry) => Ok(Some(entry)),
         QueryResult::Rejected(Rejection::NotFound) => Ok(None),
@@ -371,7 +390,8 @@ fn single(reply: Reply<QueryResult>) -> Result<Option<Entry>, Error> {
     }
 }
 
-fn entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
+/// Narrows the reply to a list of names or members.
+fn page_of_entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
     match reply.value {
         QueryResult::Entries { entries, next } => {
             Ok(ListPage::new(entries, next, reply.revision, reply.provenance))

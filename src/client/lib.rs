@@ -29,8 +29,17 @@
 //! | see or change the cluster itself | a [`Call`] |
 //! | ask one server exactly once, as a test does | [`ServerClient`] |
 //!
-//! Every request finishes by its deadline. An [`Error`] says whether the request was rejected, was
-//! certainly not applied, or may have been applied. The client needs a tokio runtime.
+//! The client needs a tokio runtime.
+//!
+//! # When a request fails
+//!
+//! Every request finishes by its deadline. The [timeout](ClientBuilder::timeout) covers all of its
+//! attempts, at all servers. An [`Error`] says what has become of a write:
+//!
+//! - [`Error::Rejected`]: the registry has rejected it, for example because the name is taken.
+//! - [`Error::NotApplied`]: it has certainly had no effect, so it is safe to send again.
+//! - [`Error::Unknown`]: it may have been applied, for example because its response was lost. Send
+//!   it again only if it is [idempotent](Action::retry_is_safe).
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

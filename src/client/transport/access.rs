@@ -1,4 +1,8 @@
-//! How to reach a server: its URL, the access token, and the TLS certificates of both sides.
+//! The settings with which a client and its servers identify each other.
+//!
+//! The client proves who it is with an access token, and optionally with a certificate. It
+//! recognises its servers by the CA certificates that it trusts (the *roots*), and optionally by
+//! the id of their cluster.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,7 +12,7 @@ use hyper::header::HeaderValue;
 
 use super::env::ClientEnv;
 use super::reload::{Reloadable, Source};
-use super::tls::TlsSettings;
+use super::tls::{IdentitySources, TlsSettings};
 use crate::error::AccessError;
 
 /// The access token and TLS settings for connecting to servers. By default there is no access
@@ -21,51 +25,8 @@ pub struct Access {
     pub(super) env: Option<Arc<dyn ClientEnv>>,
 }
 
-/// An access token, as it is sent to servers. The default value sends none.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct AccessToken(pub(crate) Option<HeaderValue>);
-
-impl AccessToken {
-    /// Creates an access token, which must consist of visible ASCII characters.
-    pub fn new(token: &str) -> Result<Self, AccessError> {
-        if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(AccessError::Token);
-        }
-        let mut value =
-            HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
-        // Keeps the token out of debug output.
-        value.set_sensitive(true);
-        Ok(Self(Some(value)))
-    }
-
-    /// Returns the secret text of the access token, for a program that has to store it.
-    pub fn expose(&self) -> Option<&str> {
-        self.0.as_ref()?.to_str().ok()?.strip_prefix("Bearer ")
-    }
-}
-
-/// A client's certificate chain (leaf first) and private key, both in PEM.
-#[derive(Clone, Copy)]
-pub struct TlsIdentity<'a> {
-    /// The certificate chain in PEM, leaf first.
-    pub certificate: &'a [u8],
-    /// The private key of the leaf certificate, in PEM.
-    pub key: &'a [u8],
-}
-
-impl TlsIdentity<'_> {
-    fn sources(self) -> [Source; 2] {
-        [self.certificate, self.key].map(|bytes| Source::Bytes(bytes.to_vec()))
-    }
-}
-
-impl fmt::Debug for TlsIdentity<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsIdentity").finish_non_exhaustive()
-    }
-}
-
 impl Access {
+    /// Returns the default settings, with the environment of a simulation if one is given.
     #[doc(hidden)]
     pub fn in_env(env: Option<Arc<dyn ClientEnv>>) -> Self {
         Self { env, ..Self::default() }
@@ -80,11 +41,11 @@ impl Access {
     /// Sends a cluster id with each request, so that servers of other clusters reject the request.
     /// An empty id means none.
     pub fn cluster_id(mut self, id: &str) -> Result<Self, AccessError> {
-        if !id.bytes().all(|b| b.is_ascii_graphic()) {
+        if !id.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(AccessError::ClusterId);
         }
         let value = HeaderValue::from_str(id).map_err(|_| AccessError::ClusterId)?;
-        self.cluster_id = (!id.is_empty()).then_some(value);
+        self.cluster_id = if id.is_empty() { None } else { Some(value) };
         Ok(self)
     }
 
@@ -113,25 +74,73 @@ impl Access {
         Ok(self)
     }
 
-    /// Enables TLS. Without `roots`, any server is trusted. `identity` is a certificate and a key.
+    /// Enables TLS. Without `roots`, any server is trusted.
     pub(crate) fn tls_from(
         mut self,
         roots: Option<Source>,
-        identity: Option<[Source; 2]>,
+        identity: Option<IdentitySources>,
     ) -> Result<Self, AccessError> {
         self.tls = Some(Arc::new(TlsSettings::load(roots, identity)?));
         Ok(self)
     }
 }
 
+/// Leaves out the secrets.
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Access {{ credential: {}, tls: {} }}",
-            !matches!(self.credential, Reloadable::Fixed(AccessToken(None))),
-            self.tls.is_some()
-        )
+        let has_credential = !matches!(self.credential, Reloadable::Fixed(AccessToken(None)));
+        let has_tls = self.tls.is_some();
+        write!(f, "Access {{ credential: {has_credential}, tls: {has_tls} }}")
+    }
+}
+
+/// An access token, as the value of an `Authorization` header. The default value sends none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AccessToken(pub(super) Option<HeaderValue>);
+
+impl AccessToken {
+    /// Creates an access token, which must consist of visible ASCII characters.
+    pub fn new(token: &str) -> Result<Self, AccessError> {
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(AccessError::Token);
+        }
+
+        let mut value =
+            HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| AccessError::Token)?;
+        // Keeps the token out of debug output.
+        value.set_sensitive(true);
+        Ok(Self(Some(value)))
+    }
+
+    /// Returns the secret text of the access token, for a program that has to store it.
+    pub fn expose(&self) -> Option<&str> {
+        let header = self.0.as_ref()?.to_str().ok()?;
+        header.strip_prefix("Bearer ")
+    }
+}
+
+/// A client's certificate chain (leaf first) and private key, both in PEM.
+#[derive(Clone, Copy)]
+pub struct TlsIdentity<'a> {
+    /// The certificate chain in PEM, leaf first.
+    pub certificate: &'a [u8],
+    /// The private key of the leaf certificate, in PEM.
+    pub key: &'a [u8],
+}
+
+impl TlsIdentity<'_> {
+    fn sources(self) -> IdentitySources {
+        IdentitySources {
+            certificate: Source::Bytes(self.certificate.to_vec()),
+            key: Source::Bytes(self.key.to_vec()),
+        }
+    }
+}
+
+/// Leaves out the private key.
+impl fmt::Debug for TlsIdentity<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsIdentity").finish_non_exhaustive()
     }
 }
 

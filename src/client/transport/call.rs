@@ -1,17 +1,26 @@
-//! API requests as values. Each is defined here once: how it is encoded, how its response is
-//! parsed, and whether it may be retried.
+//! API requests as values.
+//!
+//! A [`Call`] combines three things: a function that encodes the request, a function that parses
+//! the response, and a [`Resend`] policy that says when a retry is safe. The code that sends and
+//! retries requests therefore needs no knowledge of any particular request.
+//!
+//! The type comes first, and the rest of the file lists the requests: those to a registry, those to
+//! a node, and the changes of the cluster. The `()` in `impl Call<'a, (), ()>` is only a
+//! placeholder, so that `Call::cluster()` needs no type arguments.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, ChangedBody, ClusterStatus, Code, ConflictsBody, CredentialBody,
-    CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, QueryResult, ReadyBody,
-    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
-    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
+    CredentialName, DecodeError, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply,
+    LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query,
+    QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
+    SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease,
+    message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,9 +29,14 @@ use serde_json::value::RawValue;
 use super::access::AccessToken;
 use super::connection::Response;
 use super::options::CallOptions;
-use super::request::{self, PreparedRequest};
+use super::request::{self, BODY_CAPACITY, PreparedRequest};
 use super::response;
 use crate::error::{Cause, CommandError, IoError};
+
+/// The body of a request that has none.
+pub(crate) const NO_BODY: Option<()> = None;
+/// The room for the JSON object around a message, in bytes.
+const MESSAGE_OVERHEAD: usize = 32;
 
 /// A request that has not been sent yet. It yields a `T`, or fails at a server with an `E`.
 ///
@@ -39,8 +53,9 @@ use crate::error::{Cause, CommandError, IoError};
 /// ```
 #[must_use = "nothing is sent before `call`"]
 pub struct Call<'a, T, E> {
-    /// Builds the request for each attempt, because the request carries the remaining timeout.
+    /// The encoder. It runs for each attempt, because the request carries the remaining timeout.
     pub(crate) request: MakeRequest<'a, E>,
+    /// The parser of a response, whatever its status is.
     pub(crate) read: ReadResponse<'a, T, E>,
     pub(crate) resend: Resend,
     pub(crate) target: Target,
@@ -48,8 +63,8 @@ pub struct Call<'a, T, E> {
     pub(crate) token: Option<&'a AccessToken>,
 }
 
-impl<T, E> std::fmt::Debug for Call<'_, T, E> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl<T, E> fmt::Debug for Call<'_, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call")
             .field("resend", &self.resend)
             .field("target", &self.target)
@@ -61,7 +76,7 @@ type MakeRequest<'a, E> =
     Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
 type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Sync + 'a>;
 
-/// When a request may be retried after a failed attempt.
+/// The condition under which a request may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resend {
     /// Only if the attempt was certainly not applied.
@@ -78,11 +93,11 @@ pub(crate) enum Resend {
 }
 
 impl Resend {
-    /// Returns the retry policy for a request, given whether it is idempotent.
-    fn if_safe(retry_is_safe: bool) -> Self {
-        if retry_is_safe { Resend::Always } else { Resend::IfNotApplied }
+    fn if_idempotent(is_idempotent: bool) -> Self {
+        if is_idempotent { Resend::Always } else { Resend::IfNotApplied }
     }
 
+    /// Returns whether a slow attempt keeps running while the next server is asked.
     pub fn is_hedged(self) -> bool {
         matches!(self, Resend::Hedged | Resend::Promptly)
     }
@@ -99,7 +114,7 @@ pub(crate) enum Target {
 }
 
 impl<'a, T, E> Call<'a, T, E> {
-    pub(crate) fn new(
+    fn new(
         resend: Resend,
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
@@ -111,6 +126,20 @@ impl<'a, T, E> Call<'a, T, E> {
             target: Target::AnyNode,
             token: None,
         }
+    }
+
+    /// Passes the result of each parsed response through `convert`, together with that response.
+    pub(crate) fn map_result<U>(
+        self,
+        convert: impl Fn(Result<T, E>, &Response) -> Result<U, E> + Send + Sync + 'a,
+    ) -> Call<'a, U, E>
+    where
+        T: 'a,
+        E: 'a,
+    {
+        let Call { request, read, resend, target, token } = self;
+        let read = Box::new(move |response: &Response| convert(read(response), response));
+        Call { request, read, resend, target, token }
     }
 
     /// Sends the request with this access token, which may be empty, and never with the client's
@@ -132,13 +161,14 @@ impl<'a> Call<'a, (), ()> {
     /// Executes one command.
     pub fn execute(mode: Mode, action: &'a Action) -> Call<'a, Reply<Outcome>, CommandError> {
         Call::new(
-            Resend::if_safe(action.retry_is_safe()),
+            Resend::if_idempotent(action.retry_is_safe()),
             move |options| Ok(request::command(mode, action, options)),
-            move |response| response::outcome(mode, action, response),
+            move |response| response::parse_command(mode, action, response),
         )
     }
 
-    /// Executes one command that restores an entry. In `ap`, a name then needs no reservation.
+    /// Executes one command that restores an entry. In `ap`, a name then needs no reservation,
+    /// so that hundreds of names can be restored quickly (protocol H4).
     pub(crate) fn restore(
         mode: Mode,
         action: &'a Action,
@@ -167,20 +197,13 @@ impl<'a> Call<'a, (), ()> {
             request::push_acks(&mut prepared.path, mode, options);
             Ok(prepared)
         };
-        Call::new(
-            Resend::if_safe(actions.iter().all(Action::retry_is_safe)),
-            request,
-            move |response| {
-                let reply = response::result(mode, response, |body| {
-                    batch::read_results(mode, actions, body)
-                })?;
-                Ok(Reply {
-                    value: not_rejected(reply.value)?,
-                    revision: reply.revision,
-                    provenance: reply.provenance,
-                })
-            },
-        )
+
+        let read = move |response: &Response| {
+            parse_bulk_write(mode, response, |body| batch::read_results(mode, actions, body))
+        };
+
+        let is_idempotent = actions.iter().all(Action::retry_is_safe);
+        Call::new(Resend::if_idempotent(is_idempotent), request, read)
     }
 
     /// Deletes or counts one page of the entries under a prefix.
@@ -189,25 +212,19 @@ impl<'a> Call<'a, (), ()> {
         deletion: &'a DeletePrefixBody,
     ) -> Call<'a, Reply<DeletedPageBody>, CommandError> {
         let request = move |options: &CallOptions| {
-            let mut prepared = request::post(
-                mode,
-                format!("/v1/{mode}/delete-prefix"),
-                write::bytes(256, deletion),
-                options,
-            );
+            let path = format!("/v1/{mode}/delete-prefix");
+            let body = write::bytes(BODY_CAPACITY, deletion);
+            let mut prepared = request::post(mode, path, body, options);
             request::push_acks(&mut prepared.path, mode, options);
             Ok(prepared)
         };
-        Call::new(Resend::if_safe(deletion.dry_run), request, move |response| {
-            let reply = response::result(mode, response, |body| {
-                Ok(serde_json::from_slice::<DeletedPageBody>(body)?)
-            })?;
-            Ok(Reply {
-                value: not_rejected(reply.value)?,
-                revision: reply.revision,
-                provenance: reply.provenance,
-            })
-        })
+
+        let read = move |response: &Response| {
+            parse_bulk_write(mode, response, |body| Ok(serde_json::from_slice(body)?))
+        };
+
+        // A repeated deletion could hit entries that were created after the first one.
+        Call::new(Resend::if_idempotent(deletion.dry_run), request, read)
     }
 
     /// Runs one query.
@@ -215,7 +232,7 @@ impl<'a> Call<'a, (), ()> {
         Call::new(
             Resend::Hedged,
             move |options| Ok(request::query(mode, query, options)),
-            move |response| response::query_result(mode, query, response),
+            move |response| response::parse_query(mode, query, response),
         )
     }
 
@@ -230,7 +247,7 @@ impl<'a> Call<'a, (), ()> {
             Resend::Hedged,
             move |options| Ok(request::changed(mode, names, since, options)),
             move |response| match response.status {
-                200 => response::plain(response),
+                200 => response::parse_plain(response),
                 _ => Err(response::failure(mode, response)),
             },
         )
@@ -245,15 +262,7 @@ impl<'a> Call<'a, (), ()> {
         tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Result<KeepAliveReply, Rejection>, CommandError> {
-        let Call { request, read, resend, target, token } =
-            Call::keep_alive_reply(mode, id, tokens, seen);
-        Call {
-            request,
-            read: Box::new(move |response| Ok(read(response)?.value)),
-            resend,
-            target,
-            token,
-        }
+        Call::keep_alive_reply(mode, id, tokens, seen).map_result(|reply, _| Ok(reply?.value))
     }
 
     /// Renews a lease, and also returns the information in the response headers.
@@ -263,16 +272,14 @@ impl<'a> Call<'a, (), ()> {
         tokens: &'a [Token],
         seen: &'a [RecordId],
     ) -> Call<'a, Reply<Result<KeepAliveReply, Rejection>>, CommandError> {
-        let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
-        Call::new(
-            Resend::Promptly,
-            move |options| {
-                Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options))
-            },
-            move |response| {
-                response::result(mode, response, |body| lease::read_kept_alive(mode, body))
-            },
-        )
+        let request = move |options: &CallOptions| {
+            let path = format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
+            Ok(request::post(mode, path, lease::keep_alive(tokens, seen), options))
+        };
+        let read = move |response: &Response| {
+            response::parse_write(mode, response, |body| lease::read_kept_alive(mode, body))
+        };
+        Call::new(Resend::Promptly, request, read)
     }
 
     /// Renews up to 1,000 leases, and returns their results in the same order.
@@ -281,15 +288,15 @@ impl<'a> Call<'a, (), ()> {
         ids: &'a [LeaseId],
         seen: &'a [RecordId],
     ) -> Call<'a, Vec<Result<KeepAliveReply, Rejection>>, CommandError> {
-        let path = move || format!("/v1/{mode}/leases/keepalive");
-        let read = move |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
-        Call::new(
-            Resend::Promptly,
-            move |options| {
-                Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options))
-            },
-            move |response| not_rejected(response::result(mode, response, read)?.value),
-        )
+        let request = move |options: &CallOptions| {
+            let path = format!("/v1/{mode}/leases/keepalive");
+            Ok(request::post(mode, path, lease::keep_alive_each(ids, seen), options))
+        };
+        let read = move |response: &Response| {
+            let parse_body = |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
+            Ok(parse_bulk_write(mode, response, parse_body)?.value)
+        };
+        Call::new(Resend::Promptly, request, read)
     }
 
     /// Revokes one page of the leases of a credential. Only admins may do so. `after` is the `next`
@@ -299,7 +306,7 @@ impl<'a> Call<'a, (), ()> {
         credential: &CredentialName,
         after: Option<&str>,
     ) -> Call<'a, RevokedLeasesBody, CommandError> {
-        let after = after.map(|after| format!("after={}&", quote(after))).unwrap_or_default();
+        let after = after_parameter(after);
         let path = format!("/v1/{mode}/credentials/{}/leases?{after}", quote(credential.as_str()));
         change(Target::AnyNode, Method::DELETE, path, NO_BODY)
     }
@@ -310,19 +317,26 @@ impl<'a> Call<'a, (), ()> {
         to: &'a Recipient,
         text: &'a RawValue,
     ) -> Call<'a, Result<u64, Rejection>, CommandError> {
-        let path = move || match to {
-            Recipient::Name(name) => format!("/v1/{mode}/names/{}/messages", quote(name.as_str())),
-            Recipient::Group(group) => {
-                format!("/v1/{mode}/groups/{}/messages", quote(group.as_str()))
-            }
+        let request = move |options: &CallOptions| {
+            let path = match to {
+                Recipient::Name(name) => {
+                    format!("/v1/{mode}/names/{}/messages", quote(name.as_str()))
+                }
+                Recipient::Group(group) => {
+                    format!("/v1/{mode}/groups/{}/messages", quote(group.as_str()))
+                }
+            };
+            let capacity = MESSAGE_OVERHEAD + text.get().len();
+            let body = write::bytes(capacity, &MessageBody { message: text });
+            Ok(request::post(mode, path, body, options))
         };
-        let body = move || write::bytes(32 + text.get().len(), &MessageBody { message: text });
-        Call::new(
-            // A retry could deliver the message twice.
-            Resend::IfNotApplied,
-            move |options| Ok(request::post(mode, path(), body(), options)),
-            move |response| Ok(response::result(mode, response, message::read_sent)?.value),
-        )
+
+        let read = move |response: &Response| {
+            Ok(response::parse_write(mode, response, message::read_sent)?.value)
+        };
+
+        // A retry after an unknown outcome could deliver the message twice.
+        Call::new(Resend::IfNotApplied, request, read)
     }
 }
 
@@ -338,7 +352,7 @@ impl<'a> Call<'a, (), ()> {
         // A server rejects this limit, and names its mode in the response. A valid request would
         // need a quorum or a permission.
         let request = |_: &CallOptions| Ok(PreparedRequest::get("/v1/leases?limit=0".to_owned()));
-        Call::new(Resend::Hedged, request, response::mode)
+        Call::new(Resend::Hedged, request, response::parse_mode)
     }
 
     /// Makes the server test whether it can write to `cp` and open new connections to its peers,
@@ -357,12 +371,11 @@ impl<'a> Call<'a, (), ()> {
     pub fn checked_credential(
         check: impl Fn(&CredentialBody) -> Result<(), String> + Send + Sync + 'a,
     ) -> Call<'a, CredentialBody, Cause> {
-        let read = move |response: &Response| {
-            let rights = response::plain(response)?;
+        Self::credential().map_result(move |rights, _| {
+            let rights = rights?;
             check(&rights).map_err(|detail| Cause::Rejected { code: Code::Forbidden, detail })?;
             Ok(rights)
-        };
-        Call { read: Box::new(read), ..Self::credential() }
+        })
     }
 
     /// Returns the usage by credential and by prefix. Requires an admin. The node scans all its
@@ -379,7 +392,7 @@ impl<'a> Call<'a, (), ()> {
 
     /// Lists a page of the `ap` conflict records that the node knows.
     pub fn conflicts(after: Option<&str>, limit: usize) -> Call<'a, ConflictsBody, Cause> {
-        let after = after.map(|after| format!("after={}&", quote(after))).unwrap_or_default();
+        let after = after_parameter(after);
         ask_node(Method::GET, format!("/v1/ap/conflicts?limit={limit}&{after}"), NO_BODY)
     }
 
@@ -402,51 +415,40 @@ impl<'a> Call<'a, (), ()> {
     /// peer does not respond, the request takes the whole `wait`.
     pub fn probe(wait: Duration) -> Call<'a, BTreeMap<NodeId, bool>, Cause> {
         let path = format!("/v1/faults/probe?timeout_ms={}", wait.as_millis());
-        Call::new(Resend::Always, move |_| Ok(PreparedRequest::get(path.clone())), response::plain)
+        Call::new(
+            Resend::Always,
+            move |_| Ok(PreparedRequest::get(path.clone())),
+            response::parse_plain,
+        )
     }
 }
 
 /// Cluster changes. They can be sent to any server, and all are idempotent. Any rejection is final,
-/// even a transient one, and is reported as "not applied" with [`Cause::Rejected`].
+/// even a transient one, and is reported with [`Cause::Rejected`]. The change was then not applied,
+/// unless an earlier attempt has an unknown outcome.
 impl<'a> Call<'a, (), ()> {
     /// Raises the cluster version to the highest that all members support. This cannot be undone.
     pub fn upgrade() -> Call<'a, UpgradeBody, CommandError> {
-        change(
-            Target::Leader { removes: None },
-            Method::POST,
-            "/v1/cluster/upgrade?".to_owned(),
-            NO_BODY,
-        )
+        let path = "/v1/cluster/upgrade?".to_owned();
+        change(Target::Leader { removes: None }, Method::POST, path, NO_BODY)
     }
 
     /// Promotes a learner that has caught up to a voter.
     pub fn promote_node(id: NodeId) -> Call<'a, MemberBody, CommandError> {
-        change(
-            Target::Leader { removes: None },
-            Method::POST,
-            format!("/v1/cluster/nodes/{id}/promote?"),
-            NO_BODY,
-        )
+        let path = format!("/v1/cluster/nodes/{id}/promote?");
+        change(Target::Leader { removes: None }, Method::POST, path, NO_BODY)
     }
 
     /// Removes a node permanently. Its id cannot be reused.
     pub fn remove_node(id: NodeId) -> Call<'a, RemovedBody, CommandError> {
-        change(
-            Target::Leader { removes: Some(id) },
-            Method::DELETE,
-            format!("/v1/cluster/nodes/{id}?"),
-            NO_BODY,
-        )
+        let path = format!("/v1/cluster/nodes/{id}?");
+        change(Target::Leader { removes: Some(id) }, Method::DELETE, path, NO_BODY)
     }
 
     /// Transfers leadership to a voter, or to the most suitable voter for `None`.
     pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
-        change(
-            Target::AnyNode,
-            Method::POST,
-            "/v1/cluster/transfer-leader?".to_owned(),
-            Some(TransferBody { to }),
-        )
+        let path = "/v1/cluster/transfer-leader?".to_owned();
+        change(Target::AnyNode, Method::POST, path, Some(TransferBody { to }))
     }
 
     /// Makes the responding server write its `cp` table to disk now.
@@ -455,19 +457,18 @@ impl<'a> Call<'a, (), ()> {
     }
 }
 
-const NO_BODY: Option<()> = None;
-
-/// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
+/// Builds an idempotent request that is independent of the mode. `path` must end with `?` or `&`.
 pub(crate) fn ask_node<'a, T: DeserializeOwned + 'a>(
     method: Method,
     path: String,
     body: Option<impl Serialize + Send + Sync + 'a>,
 ) -> Call<'a, T, Cause> {
+    // Only a read is hedged, because a late duplicate of a write could undo a newer write.
     let resend = if method == Method::GET { Resend::Hedged } else { Resend::Always };
     let request = move |options: &CallOptions| {
         Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout))
     };
-    Call::new(resend, request, response::plain)
+    Call::new(resend, request, response::parse_plain)
 }
 
 /// Builds a request that changes the cluster. `path` must end with `?` or `&`.
@@ -480,15 +481,30 @@ fn change<'a, T: DeserializeOwned + 'a>(
     let request = move |options: &CallOptions| {
         Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout))
     };
-    Call { target, ..Call::new(Resend::UntilRejected, request, response::change) }
+    Call { target, ..Call::new(Resend::UntilRejected, request, response::parse_change) }
 }
 
-/// Treats the rejection of a whole multi-item request as an unknown outcome, because the registry
-/// only rejects individual items.
-fn not_rejected<T>(result: Result<T, Rejection>) -> Result<T, CommandError> {
-    result.map_err(|rejection| {
-        CommandError::Unknown(Cause::InvalidResponse(format!(
-            "a rejection that does not match the request: {rejection:?}"
-        )))
-    })
+/// Parses the response to a write of many items. The registry rejects only individual items, so a
+/// rejection of the whole request is an invalid response, and leaves the outcome unknown.
+fn parse_bulk_write<T>(
+    mode: Mode,
+    response: &Response,
+    parse_body: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
+) -> Result<Reply<T>, CommandError> {
+    let Reply { value, revision, provenance } = response::parse_write(mode, response, parse_body)?;
+    match value {
+        Ok(value) => Ok(Reply { value, revision, provenance }),
+        Err(rejection) => {
+            let reason = format!("a rejection that does not match the request: {rejection:?}");
+            Err(CommandError::Unknown(Cause::InvalidResponse(reason)))
+        }
+    }
+}
+
+/// Returns the parameter that continues a list, with a trailing `&`. The first page needs none.
+fn after_parameter(after: Option<&str>) -> String {
+    match after {
+        Some(after) => format!("after={}&", quote(after)),
+        None => String::new(),
+    }
 }

@@ -1,6 +1,14 @@
-//! One HTTP/1.1 connection. It has no background task: the request that uses the connection also
-//! drives it, and therefore always knows whether anything was sent.
+//! One HTTP/1.1 connection, which can tell whether a failed request was sent.
+//!
+//! hyper splits a connection into a *sender*, which accepts requests, and a *driver*, which is a
+//! future that does the reading and writing. Most programs spawn the driver as a background task.
+//! Here the request polls the driver itself. Nothing is therefore written after a request has been
+//! cancelled, and cancelling a request closes its connection.
+//!
+//! Nothing in this file has a deadline. The callers cancel whatever takes too long.
 
+use std::convert::identity;
+use std::error::Error as _;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -11,8 +19,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::{HeaderMap, Request};
+use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -25,14 +34,24 @@ use crate::error::{Cause, IoError};
 /// The delay before the next address is tried in parallel with pending attempts (Happy Eyeballs,
 /// RFC 8305).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-/// How long a connection may be idle. The server closes its side after 30 s, and a request that
-/// is sent just then would be lost.
+/// The longest time that a connection may be idle. The server closes its side after 30 s, and a
+/// request that is sent just then would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// Maximum size of a response. A full page with the largest metadata is about 20 MiB.
+/// Maximum size of a response in bytes. A full page with the largest metadata is about 20 MiB.
 const RESPONSE_LEN_MAX: usize = 64 << 20;
-/// Maximum size of the read buffer. An idle connection keeps its buffer, which would otherwise grow
-/// to 400 KiB.
+/// Maximum size of the read buffer in bytes. An idle connection keeps its buffer, which would
+/// otherwise grow to 400 KiB.
 const BUFFER_LEN_MAX: usize = 64 << 10;
+
+type Driver = http1::Connection<TokioIo<Pin<Box<dyn ByteStream>>>, Full<Bytes>>;
+
+/// A connection to one server.
+#[derive(Debug)]
+pub(super) struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    driver: Driver,
+    last_used: Instant,
+}
 
 /// A whole response.
 #[derive(Debug)]
@@ -42,14 +61,12 @@ pub(crate) struct Response {
     pub body: Bytes,
 }
 
-type Driver = http1::Connection<TokioIo<Pin<Box<dyn ByteStream>>>, Full<Bytes>>;
-
-/// A connection to one server.
-#[derive(Debug)]
-pub(crate) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
-    driver: Driver,
-    last_used: Instant,
+/// The failure of [`Connection::exchange`].
+pub(super) enum ExchangeError {
+    /// No byte of the request was written, so hyper has handed the request back.
+    NotSent { request: Box<Request<Full<Bytes>>>, cause: Cause },
+    /// The server may have received the request.
+    MaybeSent(Cause),
 }
 
 impl Connection {
@@ -78,6 +95,7 @@ impl Connection {
         if !self.is_fresh() {
             return false;
         }
+
         poll_fn(|cx| {
             // Polling also reads, and so detects that the server has closed the connection.
             if Pin::new(&mut self.driver).poll(cx).is_ready() {
@@ -88,40 +106,53 @@ impl Connection {
         .await
     }
 
-    /// Sends one request and reads the response. An error returns the request if no byte of it was
-    /// sent.
+    /// Sends one request, and reads the whole response.
     pub async fn exchange(
         &mut self,
         request: Request<Full<Bytes>>,
-    ) -> Result<Response, (Option<Request<Full<Bytes>>>, Cause)> {
+    ) -> Result<Response, ExchangeError> {
         let sending = self.sender.try_send_request(request);
         let response = async {
-            let response = sending.await.map_err(|mut error| {
-                let unsent = error.take_message();
-                (unsent, cause(error.error()))
-            })?;
-            read_whole(response).await.map_err(|cause| (None, cause))
+            match sending.await {
+                Ok(response) => read_whole(response).await.map_err(ExchangeError::MaybeSent),
+                Err(error) => Err(ExchangeError::from(error)),
+            }
         };
-        let mut closed = false;
-        let result = drive(&mut self.driver, &mut closed, response, |cause| (None, cause)).await;
+
+        let mut is_closed = false;
+        let result =
+            drive(&mut self.driver, &mut is_closed, response, ExchangeError::MaybeSent).await;
         self.last_used = Instant::now();
         result
     }
 
     /// Sends one request whose response may be a stream.
-    pub async fn start(mut self, request: Request<Full<Bytes>>) -> Result<ResponseStart, Cause> {
-        let sending = self.sender.try_send_request(request);
-        let mut closed = false;
-        let head = async { sending.await.map_err(|error| cause(error.error())) };
-        let response = drive(&mut self.driver, &mut closed, head, |cause| cause).await?;
-        if response.status().as_u16() == 200 {
-            let body = response.into_body();
-            let body = StreamBody { body, driver: self.driver, _sender: self.sender, closed };
-            return Ok(ResponseStart::Stream(Box::new(body)));
+    pub async fn start(self, request: Request<Full<Bytes>>) -> Result<ResponseStart, Cause> {
+        let Self { mut sender, mut driver, .. } = self;
+        let mut is_closed = false;
+
+        let sending = sender.try_send_request(request);
+        let head = async { sending.await.map_err(|error| cause_of(error.error())) };
+        let response = drive(&mut driver, &mut is_closed, head, identity).await?;
+
+        // Any other status has an ordinary body, which explains the failure.
+        if response.status() != StatusCode::OK {
+            let whole = drive(&mut driver, &mut is_closed, read_whole(response), identity).await?;
+            return Ok(ResponseStart::Whole(whole));
         }
-        let whole =
-            drive(&mut self.driver, &mut closed, read_whole(response), |cause| cause).await?;
-        Ok(ResponseStart::Whole(whole))
+
+        let body = StreamBody { body: response.into_body(), driver, _sender: sender, is_closed };
+        Ok(ResponseStart::Stream(Box::new(body)))
+    }
+}
+
+impl From<TrySendError<Request<Full<Bytes>>>> for ExchangeError {
+    fn from(mut error: TrySendError<Request<Full<Bytes>>>) -> Self {
+        let cause = cause_of(error.error());
+        match error.take_message() {
+            Some(request) => Self::NotSent { request: Box::new(request), cause },
+            None => Self::MaybeSent(cause),
+        }
     }
 }
 
@@ -139,49 +170,53 @@ pub(crate) enum ResponseStart {
 pub(crate) struct StreamBody {
     body: Incoming,
     driver: Driver,
-    /// Kept, because the driver closes the connection once no further request can follow.
+    /// The unused sender. Dropping it would make the driver close the connection.
     _sender: SendRequest<Full<Bytes>>,
-    closed: bool,
+    /// True once the driver has finished.
+    is_closed: bool,
 }
 
 impl StreamBody {
-    /// Returns the next chunk, or `None` at the end. Cancel-safe.
+    /// Returns the next chunk, or `None` at the end. It is cancel safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
-        let Self { body, driver, closed, .. } = self;
         loop {
-            let frame =
-                drive(driver, closed, async { Ok(body.frame().await) }, |cause| cause).await?;
-            match frame {
-                None => return Ok(None),
-                Some(Err(error)) => return Err(cause(&error)),
-                Some(Ok(frame)) => {
-                    // Trailers are ignored.
-                    if let Ok(bytes) = frame.into_data() {
-                        return Ok(Some(bytes));
-                    }
-                }
+            let reading = async { Ok(self.body.frame().await) };
+            let next = drive(&mut self.driver, &mut self.is_closed, reading, identity).await?;
+            let Some(frame) = next else { return Ok(None) };
+            let frame = frame.map_err(|error| cause_of(&error))?;
+
+            // A frame without data contains trailers, which are ignored.
+            if let Ok(bytes) = frame.into_data() {
+                return Ok(Some(bytes));
             }
         }
     }
 }
 
-/// Drives a connection until a future that depends on it is ready. `closed` records that the
-/// connection has closed, because a finished driver must not be polled again.
+/// Polls a connection's driver until `future`, which depends on that connection, is ready.
+///
+/// If the connection closes first, this fails with the error that `into_error` makes of the cause.
+/// `is_closed` carries that state from one call to the next, so that a finished driver is not
+/// polled again.
 async fn drive<T, E>(
     driver: &mut Driver,
-    closed: &mut bool,
+    is_closed: &mut bool,
     future: impl Future<Output = Result<T, E>>,
-    error: impl Fn(Cause) -> E,
+    into_error: impl Fn(Cause) -> E,
 ) -> Result<T, E> {
     let mut future = pin!(future);
     poll_fn(|cx| {
-        *closed = *closed || Pin::new(&mut *driver).poll(cx).is_ready();
-        match future.as_mut().poll(cx) {
-            Poll::Pending if *closed => {
-                Poll::Ready(Err(error(Cause::Lost(IoError::other("it was closed")))))
-            }
-            other => other,
+        if !*is_closed {
+            *is_closed = Pin::new(&mut *driver).poll(cx).is_ready();
         }
+
+        // The driver may have delivered the response just before it finished.
+        let progress = future.as_mut().poll(cx);
+        if progress.is_pending() && *is_closed {
+            let cause = Cause::Lost(IoError::other("it was closed"));
+            return Poll::Ready(Err(into_error(cause)));
+        }
+        progress
     })
     .await
 }
@@ -195,45 +230,41 @@ async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cau
     Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
 }
 
+/// Translates an error of hyper on an open connection.
+pub(super) fn cause_of(error: &hyper::Error) -> Cause {
+    // A proxy that expects TLS may respond to plain HTTP with a TLS alert.
+    if error.is_parse() {
+        return Cause::InvalidResponse(format!(
+            "it is not valid HTTP ({error}): check the port, and whether it expects https://"
+        ));
+    }
+
+    let Some(source) = error.source() else {
+        return Cause::Lost(IoError::other(error.to_string()));
+    };
+    let kind = match source.downcast_ref::<io::Error>() {
+        Some(io_error) => io_error.kind(),
+        None => io::ErrorKind::Other,
+    };
+    Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())
+}
+
 /// Connects to a server, and completes the TLS handshake if there is one.
-pub(crate) async fn open_stream(to: &Endpoint) -> Result<Pin<Box<dyn ByteStream>>, Cause> {
-    let unreachable = |error: io::Error| Cause::Unreachable(error.into());
+pub(super) async fn open_stream(to: &Endpoint) -> Result<Pin<Box<dyn ByteStream>>, Cause> {
     let addresses = match &to.addresses {
         Some(addresses) => addresses.clone(),
         None => to.host.addresses().await.map_err(unreachable)?,
     };
     let stream = connect_to_any(&*to.env, &addresses).await.map_err(unreachable)?;
-    let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
-        None => stream,
-        Some(tls) => {
-            let secured =
-                TlsConnector::from(tls.settings.current()).connect(tls.name.clone(), stream).await;
-            Box::pin(secured.map_err(|error| match is_not_tls(&error) {
-                true => unreachable(io::Error::other("the server does not speak TLS: use http://")),
-                false => unreachable(error),
-            })?)
-        }
-    };
-    Ok(stream)
-}
 
-fn is_not_tls(error: &io::Error) -> bool {
-    let error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
-    matches!(error, Some(rustls::Error::InvalidMessage(_)))
-}
-
-pub(crate) fn cause(error: &hyper::Error) -> Cause {
-    use std::error::Error;
-    match error.source() {
-        // A proxy that expects TLS may respond to plain HTTP with a TLS alert.
-        _ if error.is_parse() => Cause::InvalidResponse(format!(
-            "it is not valid HTTP ({error}): check the port, and whether it expects https://"
-        )),
-        Some(source) => {
-            let kind = source.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
-            Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())
+    let Some(tls) = &to.tls else { return Ok(stream) };
+    let connector = TlsConnector::from(tls.settings.current());
+    match connector.connect(tls.name.clone(), stream).await {
+        Ok(secured) => Ok(Box::pin(secured)),
+        Err(error) if is_not_tls(&error) => {
+            Err(unreachable(io::Error::other("the server does not speak TLS: use http://")))
         }
-        None => Cause::Lost(IoError::other(error.to_string())),
+        Err(error) => Err(unreachable(error)),
     }
 }
 
@@ -245,20 +276,34 @@ async fn connect_to_any(
     if let [only] = addresses {
         return env.connect(*only).await;
     }
-    let mut untried = addresses.iter().copied();
+
+    // Dropping the set cancels the attempts that have lost the race.
     let mut attempts = JoinSet::new();
+    let mut untried = addresses.iter().copied();
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     loop {
         if let Some(address) = untried.next() {
             attempts.spawn(env.connect(address));
         }
-        match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
-            Ok(Some(ended)) => match ended? {
-                Ok(stream) => return Ok(stream),
-                Err(error) => last_error = error,
-            },
-            Ok(None) => return Err(last_error),
-            Err(_) => {}
+
+        // The next address joins in when an attempt fails, or when the head start is over.
+        let Ok(ended) = timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await else { continue };
+
+        // An empty set means that every address has failed.
+        let Some(task_result) = ended else { return Err(last_error) };
+        match task_result? {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
         }
     }
+}
+
+/// Returns whether a TLS handshake has failed because the server sent something other than TLS.
+fn is_not_tls(error: &io::Error) -> bool {
+    let Some(inner) = error.get_ref() else { return false };
+    matches!(inner.downcast_ref(), Some(rustls::Error::InvalidMessage(_)))
+}
+
+fn unreachable(error: io::Error) -> Cause {
+    Cause::Unreachable(error.into())
 }

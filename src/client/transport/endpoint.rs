@@ -1,4 +1,7 @@
-//! The URL of a server.
+//! Parses the URL of a server, and combines it with everything else that a connection needs.
+//!
+//! A URL is `http://HOST[:PORT]`, `https://HOST[:PORT]` or a bare `HOST:PORT`. It has no path,
+//! query or user name.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,6 +9,7 @@ use std::sync::Arc;
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
+use hyper::http::uri::Authority;
 use quorate_resolver::Host;
 use tokio_rustls::rustls::pki_types::ServerName;
 
@@ -14,7 +18,7 @@ use super::env::{self, ClientEnv};
 use super::reload::Reloadable;
 use super::tls::TlsSettings;
 
-/// Why a string cannot be used as the URL of a server.
+/// The reason why a string cannot be used as the URL of a server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
@@ -29,13 +33,16 @@ pub enum UrlError {
 
 /// The address of a server, and how to connect to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Endpoint {
+pub(super) struct Endpoint {
+    /// The URL for messages. It always has a scheme, and never a trailing slash.
     pub url: String,
+    /// The host name and port, with the addresses that they resolve to.
     pub host: Host,
     /// The addresses to use instead of all those of the host. The first one to accept is chosen.
     pub addresses: Option<Arc<[SocketAddr]>>,
     /// The value of the `Host` header.
     pub authority: HeaderValue,
+    /// The TLS settings, or `None` for `http://`.
     pub tls: Option<Tls>,
     pub credential: Reloadable<AccessToken>,
     /// The id of the cluster that the server has to belong to.
@@ -45,7 +52,7 @@ pub(crate) struct Endpoint {
 
 /// The TLS settings of a server, and the name that its certificate must have.
 #[derive(Clone)]
-pub(crate) struct Tls {
+pub(super) struct Tls {
     pub settings: Arc<TlsSettings>,
     pub name: ServerName<'static>,
 }
@@ -59,43 +66,39 @@ impl fmt::Debug for Tls {
 impl Endpoint {
     /// Parses a URL. A bare `HOST:PORT` uses TLS if CA certificates are configured.
     pub fn parse(url: &str, access: &Access) -> Result<Self, UrlError> {
-        let bad = || UrlError::Malformed { url: url.to_owned() };
-        let uri: Uri = url.parse().map_err(|_| bad())?;
-        let authority = uri.authority().ok_or_else(bad)?;
-        if uri.path().len() > 1 || uri.query().is_some() || authority.as_str().contains('@') {
-            return Err(bad());
-        }
-        // Otherwise a non-numeric port would be treated as absent.
-        if authority.port().is_none() && authority.as_str() != authority.host() {
-            return Err(bad());
-        }
+        let malformed = || UrlError::Malformed { url: url.to_owned() };
+        let uri: Uri = url.parse().map_err(|_| malformed())?;
+        let authority = server_authority(&uri).ok_or_else(malformed)?;
+
         let scheme = match uri.scheme_str() {
             Some(scheme) => scheme,
-            None if authority.port().is_none() => return Err(bad()),
+            None if authority.port().is_none() => return Err(malformed()),
             None if access.tls.is_some() => "https",
             None => "http",
         };
-        let (tls, port) = match scheme {
-            "http" => (None, 80),
+
+        let tls = match scheme {
+            "http" => None,
             "https" => {
-                let settings =
-                    access.tls.clone().ok_or_else(|| UrlError::NoRoots { url: url.to_owned() })?;
+                let Some(settings) = access.tls.clone() else {
+                    return Err(UrlError::NoRoots { url: url.to_owned() });
+                };
+
                 // An IPv6 address has brackets in a URL, but not in a certificate.
                 let name = authority.host().trim_matches(['[', ']']).to_owned();
-                let name = ServerName::try_from(name).map_err(|_| bad())?;
-                (Some(Tls { settings, name }), 443)
+                let name = ServerName::try_from(name).map_err(|_| malformed())?;
+                Some(Tls { settings, name })
             }
-            _ => return Err(bad()),
+            _ => return Err(malformed()),
         };
+
+        let default_port = if tls.is_some() { 443 } else { 80 };
+        let port = authority.port_u16().unwrap_or(default_port);
         Ok(Self {
             url: format!("{scheme}://{authority}"),
-            host: Host::new(&format!(
-                "{}:{}",
-                authority.host(),
-                authority.port_u16().unwrap_or(port)
-            )),
+            host: Host::new(&format!("{}:{port}", authority.host())),
             addresses: None,
-            authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
+            authority: HeaderValue::from_str(authority.as_str()).map_err(|_| malformed())?,
             tls,
             credential: access.credential.clone(),
             cluster_id: access.cluster_id.clone(),
@@ -114,8 +117,22 @@ impl Endpoint {
             env: Some(self.env.clone()),
         };
         let other = Self::parse(url, &access).ok()?;
-        (other.tls.is_some() == self.tls.is_some()).then_some(other)
+        if other.tls.is_some() == self.tls.is_some() { Some(other) } else { None }
     }
+}
+
+/// Returns the `HOST[:PORT]` of a URL, unless the URL has anything but that and a scheme.
+fn server_authority(uri: &Uri) -> Option<&Authority> {
+    let authority = uri.authority()?;
+
+    let has_path = uri.path().len() > "/".len();
+    let has_user = authority.as_str().contains('@');
+    // The parser treats a port that is not a number as absent.
+    let has_invalid_port = authority.port().is_none() && authority.as_str() != authority.host();
+    if has_path || uri.query().is_some() || has_user || has_invalid_port {
+        return None;
+    }
+    Some(authority)
 }
 
 #[cfg(test)]

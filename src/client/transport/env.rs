@@ -37,10 +37,11 @@ impl dyn ClientEnv {
 }
 
 /// Returns the given environment, or the real one for `None`.
-pub(crate) fn or_system(env: Option<Arc<dyn ClientEnv>>) -> Arc<dyn ClientEnv> {
+pub(super) fn or_system(env: Option<Arc<dyn ClientEnv>>) -> Arc<dyn ClientEnv> {
     env.unwrap_or_else(|| Arc::new(SystemEnv))
 }
 
+/// The operating system's network, clock and randomness.
 #[derive(Debug)]
 struct SystemEnv;
 

@@ -1,4 +1,8 @@
-//! Sends a membership change to the leader.
+//! Takes a membership change to the leader.
+//!
+//! A follower forwards other commands to the leader, but responds to a membership change with
+//! `not_leader`. The client then looks for the leader among its endpoints. If the leader is not
+//! there, the client makes the follower the leader instead.
 
 use std::time::Duration;
 
@@ -12,9 +16,10 @@ use super::server_client::ServerClient;
 use crate::error::{CallError, Cause, CommandError};
 
 impl ServerClient {
-    /// Applies a membership change through this server. The leader does not accept forwarded
-    /// membership changes, so if this server is a follower, the client looks for the leader among
-    /// its `endpoints`. Failing that, it transfers leadership to this server and tries again.
+    /// Applies a membership change, beginning at this server. `removes` is the node that the change
+    /// removes, if any. All steps together take at most `timeout`.
+    ///
+    /// The change is sent a second time only after the first was certainly not applied.
     pub(crate) async fn request_at_leader<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
@@ -23,51 +28,84 @@ impl ServerClient {
         timeout: Duration,
     ) -> Result<T, CommandError> {
         let deadline = Instant::now() + timeout;
-        let left = || CallOptions::with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let rejected = match self.request_here(call, &left()).await.map_err(E::into_command_error) {
-            Err(
-                error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. })),
-            ) => error,
-            result => return result,
+
+        let not_leader = match self.request_by(call, deadline).await {
+            Ok(value) => return Ok(value),
+            Err(error) if is_not_leader(&error) => error,
+            Err(error) => return Err(error),
         };
-        let here =
-            self.request_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
-        let searches = endpoints.iter().map(|endpoint| endpoint.find_leader(&here));
-        let search = first_found(searches.collect());
-        if let Ok(Some(leader)) = timeout_at(deadline - left().timeout / 2, search).await {
-            return leader.request_here(call, &left()).await.map_err(E::into_command_error);
+
+        // This follower's status names the leader. The search for that leader gets half of the
+        // time, so that the other half is left for a transfer.
+        let status = self.request_by(&Call::cluster(), deadline).await?;
+        let searches = endpoints.iter().map(|endpoint| endpoint.find_leader(&status)).collect();
+        let halfway = deadline - time_until(deadline) / 2;
+        if let Ok(Some(leader)) = timeout_at(halfway, first_found(searches)).await {
+            return leader.request_by(call, deadline).await;
         }
-        // A leader cannot remove itself.
-        if removes == Some(here.node)
-            || self.request_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
-        {
-            return Err(rejected);
+
+        // A transfer would not help, because a leader cannot remove itself.
+        if removes == Some(status.node) {
+            return Err(not_leader);
         }
-        self.request_here(call, &left()).await.map_err(E::into_command_error)
+
+        // Whatever becomes of a failed transfer, the change itself has not been applied.
+        let transfer = Call::transfer_leader(Some(status.node));
+        if self.request_by(&transfer, deadline).await.is_err() {
+            return Err(not_leader);
+        }
+        self.request_by(call, deadline).await
     }
 
-    /// Returns a client of the address of this endpoint at which a cluster's leader responds.
-    async fn find_leader(&self, of: &ClusterStatus) -> Option<ServerClient> {
+    /// Sends a request to this server, with the time that is left until the deadline.
+    async fn request_by<T, E: CallError>(
+        &self,
+        call: &Call<'_, T, E>,
+        deadline: Instant,
+    ) -> Result<T, CommandError> {
+        let options = CallOptions::with_timeout(time_until(deadline));
+        self.request_here(call, &options).await.map_err(E::into_command_error)
+    }
+
+    /// Asks every address of this endpoint who it is. Returns a client of the address that is the
+    /// leader according to a follower's status.
+    async fn find_leader(&self, follower: &ClusterStatus) -> Option<ServerClient> {
+        let addresses = self.host().addresses().await.ok()?;
+
         let searches = FuturesUnordered::new();
-        for address in self.host().addresses().await.ok()?.iter() {
+        for address in addresses.iter() {
             let server = self.at_address(*address);
             searches.push(async move {
                 let options = CallOptions::default();
-                let there = server.request_here(&Call::cluster(), &options).await.ok()?;
-                (there.cluster == of.cluster && Some(there.node) == of.leader).then_some(server)
+                let status = server.request_here(&Call::cluster(), &options).await.ok()?;
+
+                // Another cluster may use the same node ids.
+                let is_leader =
+                    status.cluster == follower.cluster && Some(status.node) == follower.leader;
+                if is_leader { Some(server) } else { None }
             });
         }
         first_found(searches).await
     }
 }
 
+/// Returns whether a follower has rejected a request, and has certainly not applied it.
+fn is_not_leader(error: &CommandError) -> bool {
+    matches!(error, CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. })))
+}
+
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
 /// Runs searches concurrently, until one of them finds something.
 async fn first_found<T>(
     mut searches: FuturesUnordered<impl Future<Output = Option<T>>>,
 ) -> Option<T> {
-    loop {
-        if let Some(found) = searches.next().await? {
-            return Some(found);
+    while let Some(result) = searches.next().await {
+        if result.is_some() {
+            return result;
         }
     }
+    None
 }

@@ -1,16 +1,33 @@
-//! Sends a request to a server, and fails over to another one. In reading order:
+//! Sends a request to a server, and fails over to another server if that one fails.
+//!
+//! A *request* is what the application asks for. It has one deadline, and consists of one or more
+//! *attempts*, each of which goes to one server. In reading order:
 //!
 //! - [`call`]: a request as a value, which [`request`] encodes and [`response`] decodes
-//! - [`options`]: the deadline and the consistency of a request
+//! - [`options`]: the timeout and the consistency of a request
 //! - [`server_client`]: one attempt at one server, over a [`connection`] from its [`pool`]
 //! - [`leader`]: takes a membership change to the leader
 //! - [`failover`]: chooses the server of each attempt, with a [`backoff`] between the rounds
 //! - [`agreement`]: decides when a rejection by some of the servers is final
-//! - [`search`]: `ap`: looks for a better server while the current one is unsure
+//! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
 //! - [`access`]: the access token and [`tls`] certificates, which [`reload`] reads again from files
 //! - [`probe`]: the request of a health check, to any HTTP server
 //! - [`mod@env`]: the network, the clock and randomness, which the simulation replaces
+//!
+//! # Not applied, or unknown
+//!
+//! A failed command is *not applied* only with proof, and *unknown* otherwise (protocol C3):
+//!
+//! 1. [`server_client`] has that proof if no byte of the request was sent.
+//! 2. [`response`] has that proof if the server says that it has not applied the command.
+//! 3. [`failover`] has that proof for the whole request if it has it for every attempt.
+//!
+//! # Deadlines
+//!
+//! [`failover`] fixes the deadline when a request begins, and takes every attempt, probe and pause
+//! from the time that is left. [`server_client`] cancels an attempt whose time is over, and
+//! [`request`] passes a slightly shorter timeout to the server.
 
 pub(crate) mod access;
 pub(crate) mod agreement;
@@ -22,11 +39,11 @@ pub(crate) mod env;
 pub(crate) mod failover;
 mod leader;
 pub(crate) mod options;
-pub(crate) mod pool;
-pub(crate) mod probe;
+mod pool;
+mod probe;
 pub(crate) mod reload;
 pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod search;
 pub(crate) mod server_client;
-mod tls;
+pub(crate) mod tls;

@@ -1,4 +1,4 @@
-//! Request options.
+//! The timeout, consistency and replication settings of a request.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub struct CallOptions {
     /// The timeout of the request. The server gets slightly less, so that its response still
     /// arrives in time.
     pub timeout: Duration,
-    /// How much of the timeout a new connection may take.
+    /// The part of the timeout that a new connection may take. By default, it may take all of it.
     pub connect_timeout: Duration,
     /// Commands in `ap`: the number of nodes that must store the change before the server responds.
     pub acks: Option<usize>,

@@ -1,4 +1,8 @@
-//! The idle connections to one server.
+//! The idle connections to one server, which save later requests a handshake.
+//!
+//! The most recently used connection is reused first, so that the surplus from a burst stays idle
+//! and expires. A background task, the *reaper*, closes expired connections, because they count
+//! against the server's limit.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -8,32 +12,34 @@ use tokio::time::{Instant, sleep_until};
 
 use super::connection::Connection;
 
-/// A pool of connections. The most recently used one is reused first, so that the surplus from a
-/// burst expires. An expired connection is closed, because it counts against the server's limit.
+/// A pool of connections. While it has any connection, it has exactly one reaper.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionPool(Mutex<IdleConnections>);
+pub(super) struct ConnectionPool(Mutex<IdleConnections>);
 
 #[derive(Debug, Default)]
 struct IdleConnections {
-    /// The least recently used connection is first.
+    /// The connections, with the least recently used one first.
     connections: VecDeque<Connection>,
-    /// The task that closes expired connections. It ends with the pool, or when it finds it empty.
+    /// The reaper's task, if there is one. Dropping the pool aborts that task.
     reaper: JoinSet<()>,
 }
 
 impl ConnectionPool {
+    /// Removes the most recently used connection. The server may have closed it meanwhile.
     pub fn take(&self) -> Option<Connection> {
         self.lock().connections.pop_back()
     }
 
+    /// Adds a connection, and starts the reaper if it is not running.
     pub fn put(self: &Arc<Self>, connection: Connection) {
         let mut idle = self.lock();
         if idle.reaper.is_empty() {
-            idle.reaper.spawn(reap(Arc::downgrade(self), Some(connection.expiry())));
+            idle.reaper.spawn(reap(Arc::downgrade(self), connection.expiry()));
         }
         idle.connections.push_back(connection);
     }
 
+    /// Returns whether the most recently used connection has not expired yet.
     pub fn has_fresh(&self) -> bool {
         self.lock().connections.back().is_some_and(Connection::is_fresh)
     }
@@ -46,6 +52,8 @@ impl ConnectionPool {
     fn close_expired(&self) -> Option<Instant> {
         let mut idle = self.lock();
         idle.connections.retain(Connection::is_fresh);
+
+        // The reaper is about to end. Forget it under the lock, so that `put` starts a new one.
         if idle.connections.is_empty() {
             idle.reaper.detach_all();
         }
@@ -57,9 +65,13 @@ impl ConnectionPool {
     }
 }
 
-async fn reap(pool: Weak<ConnectionPool>, mut next: Option<Instant>) {
-    while let Some(expiry) = next {
-        sleep_until(expiry).await;
-        next = pool.upgrade().and_then(|pool| pool.close_expired());
+/// Closes connections as they expire, until the pool is empty or has been dropped.
+async fn reap(pool: Weak<ConnectionPool>, mut next_expiry: Instant) {
+    loop {
+        sleep_until(next_expiry).await;
+
+        let Some(pool) = pool.upgrade() else { return };
+        let Some(expiry) = pool.close_expired() else { return };
+        next_expiry = expiry;
     }
 }

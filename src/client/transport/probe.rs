@@ -1,5 +1,8 @@
-//! The request of a health check. Its server can be any program, down to a shell script, so this
-//! client accepts what other health checkers accept.
+//! The request of a health check.
+//!
+//! The checked server can be any program, down to a shell script. This client therefore accepts
+//! what other health checkers accept: malformed headers, a response that precedes the request, and
+//! a body that never ends.
 
 use std::io;
 use std::pin::Pin;
@@ -15,26 +18,29 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::{cause, open_stream};
+use super::connection::{cause_of, open_stream};
 use super::endpoint::Endpoint;
 use super::env::ByteStream;
 use crate::error::Cause;
 
+/// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 1_000;
+/// Maximum size of a response's status line and headers, in bytes.
 const HEAD_LEN_MAX: usize = 64 << 10;
 /// Maximum number of bytes that are read from a body.
 const BODY_LEN_MAX: usize = 16 << 20;
 
 /// Sends a request over a new connection, and returns the head of the response.
-///
-/// The body is read and discarded, because the server would otherwise log a broken pipe. That takes
-/// at most half of the remaining time, so that a body that never ends does not fail the check.
-pub(crate) async fn send(
+pub(super) async fn send(
     to: &Endpoint,
     request: Request<Full<Bytes>>,
     deadline: Instant,
 ) -> Result<Parts, Cause> {
-    let stream = timeout_at(deadline, open_stream(to)).await.map_err(|_| Cause::TimedOut)??;
+    let Ok(opened) = timeout_at(deadline, open_stream(to)).await else {
+        return Err(Cause::TimedOut);
+    };
+    let stream = WriteFirst { stream: opened?, has_written: false };
+
     let handshake = http1::Builder::new()
         .max_buf_size(HEAD_LEN_MAX)
         .max_headers(HEADERS_MAX)
@@ -42,22 +48,30 @@ pub(crate) async fn send(
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
-        .handshake(TokioIo::new(WriteFirst { stream, has_written: false }));
-    let (mut sender, connection) = handshake.await.map_err(|error| cause(&error))?;
-    // Dropping the set closes the connection.
+        .handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(|error| cause_of(&error))?;
+
+    // This task does the reading and writing. Dropping the set closes the connection.
     let mut driver = JoinSet::new();
     driver.spawn(connection);
 
-    let response = timeout_at(deadline, sender.send_request(request)).await;
-    let response = response.map_err(|_| Cause::TimedOut)?.map_err(|error| cause(&error))?;
-    let (head, body) = response.into_parts();
+    let Ok(response) = timeout_at(deadline, sender.send_request(request)).await else {
+        return Err(Cause::TimedOut);
+    };
+    let (head, body) = response.map_err(|error| cause_of(&error))?.into_parts();
+
+    // Read and discard the body, because the server would otherwise log a broken pipe. That gets
+    // half of the remaining time, so that a body that never ends does not fail the check.
     let close = async {
         let mut body = Limited::new(body, BODY_LEN_MAX);
         while let Some(Ok(_)) = body.frame().await {}
+
+        // Without a body and a sender, the task closes the connection and ends.
         drop((body, sender));
         driver.join_next().await;
     };
-    let _ = timeout(deadline.saturating_duration_since(Instant::now()) / 2, close).await;
+    let left = deadline.saturating_duration_since(Instant::now());
+    let _ = timeout(left / 2, close).await;
     Ok(head)
 }
 
@@ -85,8 +99,10 @@ impl AsyncWrite for WriteFirst {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = ready!(self.stream.as_mut().poll_write(cx, bytes));
-        if !std::mem::replace(&mut self.has_written, true) {
-            // The same task reads, and may be waiting for this write.
+
+        // The same task reads, and `poll_read` has not registered a waker for it.
+        if !self.has_written {
+            self.has_written = true;
             cx.waker().wake_by_ref();
         }
         Poll::Ready(result)

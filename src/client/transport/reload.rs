@@ -1,63 +1,29 @@
 //! Access tokens and certificates that follow their files (protocol H8).
+//!
+//! A client may run for longer than its secrets are valid, so it reads their files again on each
+//! use. That costs a few microseconds, and leaves no period in which a replaced secret is still
+//! sent. A file may be missing or half written during a rotation. The last valid value then stays
+//! in use.
 
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, fs, io};
 
 use crate::error::AccessError;
 
-/// The origin of an access token, a certificate or a key.
-#[derive(Clone)]
-pub(crate) enum Source {
-    Bytes(Vec<u8>),
-    File(PathBuf),
-}
-
-impl Source {
-    /// Returns a source that can be read repeatedly. A pipe, such as `/dev/stdin`, is read now.
-    fn pin(self) -> Result<Self, AccessError> {
-        let Self::File(path) = self else { return Ok(self) };
-        let pinned = match path.is_file() {
-            // The process may change its working directory later.
-            true => path::absolute(&path).map(Self::File),
-            false => fs::read(&path).map(Self::Bytes),
-        };
-        pinned.map_err(|error| AccessError::File { path, error: error.into() })
-    }
-
-    fn read(&self) -> Result<Vec<u8>, AccessError> {
-        let path = match self {
-            Self::Bytes(bytes) => return Ok(bytes.clone()),
-            Self::File(path) => path,
-        };
-        // Opening a pipe could block forever.
-        let read = fs::metadata(path).and_then(|metadata| match metadata.is_file() {
-            true => fs::read(path),
-            false => Err(io::Error::other("it is not a regular file")),
-        });
-        read.map_err(|error| AccessError::File { path: path.clone(), error: error.into() })
-    }
-
-    fn path(&self) -> Option<String> {
-        match self {
-            Self::Bytes(_) => None,
-            Self::File(path) => Some(path.display().to_string()),
-        }
-    }
-}
-
-/// Parses the contents of some sources, which are in the order of the sources.
+/// A function that parses a value. It gets the content of each source, in the order of the sources.
 type Parse<T> = fn(&[Vec<u8>]) -> Result<T, AccessError>;
 
-/// A value that is either fixed, or read from its files whenever it is used. Reading each time
-/// costs a few microseconds, and leaves no period in which a replaced secret is still sent.
+/// A value that is either fixed, or read from its files whenever it is used. A value may have
+/// several files, such as a certificate and its key.
 #[derive(Clone)]
-pub(crate) enum Reloadable<T> {
+pub(super) enum Reloadable<T> {
     Fixed(T),
     Files(Arc<FileValue<T>>),
 }
 
-pub(crate) struct FileValue<T> {
+/// A value with at least one file among its sources.
+pub(super) struct FileValue<T> {
     sources: Vec<Source>,
     parse: Parse<T>,
     loaded: Mutex<Loaded<T>>,
@@ -66,16 +32,19 @@ pub(crate) struct FileValue<T> {
 struct Loaded<T> {
     /// The last valid value.
     value: T,
-    /// The result of the last read, valid or not. Only a different result is parsed and reported.
+    /// The result of the last read, valid or not. Only a different result is parsed and logged, so
+    /// that a broken file causes one warning, and not one for each request.
     contents: Result<Vec<Vec<u8>>, AccessError>,
 }
 
 impl<T: Clone> Reloadable<T> {
     /// Reads a value for the first time, when it has to be valid.
     pub fn load(sources: Vec<Source>, parse: Parse<T>) -> Result<Self, AccessError> {
-        let sources = sources.into_iter().map(Source::pin).collect::<Result<Vec<_>, _>>()?;
+        let sources: Vec<Source> =
+            sources.into_iter().map(Source::make_repeatable).collect::<Result<_, _>>()?;
         let contents = read_all(&sources)?;
         let value = parse(&contents)?;
+
         if sources.iter().all(|source| matches!(source, Source::Bytes(_))) {
             return Ok(Self::Fixed(value));
         }
@@ -85,27 +54,40 @@ impl<T: Clone> Reloadable<T> {
 
     /// Returns the value that the files have now, or else the last valid one.
     pub fn current(&self) -> T {
-        let files = match self {
-            Self::Fixed(value) => return value.clone(),
-            Self::Files(files) => files,
-        };
-        let mut loaded = files.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        let contents = read_all(&files.sources);
-        if contents != loaded.contents {
-            let paths = files.sources.iter().filter_map(Source::path).collect::<Vec<_>>();
-            let paths = paths.join(" and ");
-            match contents.as_deref().map_err(Clone::clone).and_then(files.parse) {
-                Ok(value) => {
-                    tracing::info!("reloaded {paths}");
-                    loaded.value = value;
-                }
-                Err(error) => tracing::warn!(
-                    "the previous content of {paths} stays in use until you correct the new \
-                     content: {error}"
-                ),
-            }
-            loaded.contents = contents;
+        match self {
+            Self::Fixed(value) => value.clone(),
+            Self::Files(files) => files.reload(),
         }
+    }
+}
+
+impl<T: Clone> FileValue<T> {
+    /// Reads the files, and returns the last valid value.
+    fn reload(&self) -> T {
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let contents = read_all(&self.sources);
+        if contents == loaded.contents {
+            return loaded.value.clone();
+        }
+
+        let parsed = match &contents {
+            Ok(contents) => (self.parse)(contents),
+            Err(error) => Err(error.clone()),
+        };
+        let paths: Vec<String> = self.sources.iter().filter_map(Source::path).collect();
+        let paths = paths.join(" and ");
+        match parsed {
+            Ok(value) => {
+                tracing::info!("reloaded {paths}");
+                loaded.value = value;
+            }
+            Err(error) => tracing::warn!(
+                "the previous content of {paths} stays in use until you correct the new \
+                 content: {error}"
+            ),
+        }
+
+        loaded.contents = contents;
         loaded.value.clone()
     }
 }
@@ -123,6 +105,51 @@ impl<T: Default> Default for Reloadable<T> {
     }
 }
 
+/// The origin of an access token, a certificate or a key.
+#[derive(Clone)]
+pub(crate) enum Source {
+    Bytes(Vec<u8>),
+    File(PathBuf),
+}
+
+impl Source {
+    /// Returns a source that can be read repeatedly. A pipe, such as `/dev/stdin`, is read now.
+    fn make_repeatable(self) -> Result<Self, AccessError> {
+        let Self::File(path) = self else { return Ok(self) };
+
+        let source = if path.is_file() {
+            // The process may change its working directory later.
+            path::absolute(&path).map(Self::File)
+        } else {
+            fs::read(&path).map(Self::Bytes)
+        };
+        source.map_err(|error| AccessError::File { path, error: error.into() })
+    }
+
+    fn read(&self) -> Result<Vec<u8>, AccessError> {
+        match self {
+            Self::Bytes(bytes) => Ok(bytes.clone()),
+            Self::File(path) => read_regular_file(path)
+                .map_err(|error| AccessError::File { path: path.clone(), error: error.into() }),
+        }
+    }
+
+    fn path(&self) -> Option<String> {
+        match self {
+            Self::Bytes(_) => None,
+            Self::File(path) => Some(path.display().to_string()),
+        }
+    }
+}
+
 fn read_all(sources: &[Source]) -> Result<Vec<Vec<u8>>, AccessError> {
     sources.iter().map(Source::read).collect()
+}
+
+/// Reads a file, unless it has been replaced by something like a pipe, which could block forever.
+fn read_regular_file(path: &Path) -> io::Result<Vec<u8>> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    fs::read(path)
 }

@@ -1,14 +1,18 @@
-//! Commands, queries and watches as HTTP requests.
+//! Encodes commands, queries and watches as HTTP requests.
+//!
+//! Each builder begins with a path, and appends its parameters. The first parameter is the timeout,
+//! so that the server gives up shortly before the client does. For example, a takeover with 2 s
+//! left becomes `PUT /v1/cp/names/billing?timeout_ms=1900&takeover=true`.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 use std::time::Duration;
 
 use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Condition, Consistency, Filter, Group, Member, Mode, Name, NameSelection, Owner,
-    PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, lease, write,
+    Action, Condition, Consistency, Filter, Group, LeaseId, Member, Mode, Name, NameSelection,
+    Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, lease, write,
 };
 use serde::Serialize;
 
@@ -17,10 +21,14 @@ use super::options::CallOptions;
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// The longest timeout that a server accepts.
 const SERVER_TIMEOUT_MS_MAX: u64 = 30_000;
+/// The longest time that is reserved for a response to travel back to the client.
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(100);
+/// The expected size of a small JSON body in bytes, for which its buffer is allocated.
+pub(super) const BODY_CAPACITY: usize = 256;
 
 /// A request that can be sent to any server.
 #[derive(Debug)]
-pub struct PreparedRequest {
+pub(crate) struct PreparedRequest {
     pub method: Method,
     /// The path with its parameters.
     pub path: String,
@@ -29,76 +37,99 @@ pub struct PreparedRequest {
 }
 
 impl PreparedRequest {
-    pub fn get(path: String) -> Self {
-        Self { method: Method::GET, path, headers: Vec::new(), body: Vec::new() }
+    pub fn new(method: Method, path: String, body: Vec<u8>) -> Self {
+        Self { method, path, headers: Vec::new(), body }
     }
-}
 
-/// Returns the server-side timeout. It is a tenth shorter than the client's, but by at most 100 ms,
-/// so that the response still arrives in time.
-fn server_timeout_ms(timeout: Duration) -> u64 {
-    let margin = (timeout / 10).min(Duration::from_millis(100));
-    ((timeout - margin).as_millis() as u64).clamp(1, SERVER_TIMEOUT_MS_MAX)
-}
+    pub fn get(path: String) -> Self {
+        Self::new(Method::GET, path, Vec::new())
+    }
 
-/// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
-pub fn plain(
-    method: Method,
-    path: &str,
-    body: Option<&impl Serialize>,
-    timeout: Duration,
-) -> PreparedRequest {
-    let path = format!("{path}timeout_ms={}", server_timeout_ms(timeout));
-    let body = body.map(|body| write::bytes(256, body)).unwrap_or_default();
-    PreparedRequest { method, path, headers: Vec::new(), body }
+    fn delete(path: String) -> Self {
+        Self::new(Method::DELETE, path, Vec::new())
+    }
 }
 
 /// Builds the request for a command.
-pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRequest {
-    let (method, mut path, body) = match action {
-        Action::Register { name, owner, meta, lease, .. } => {
-            (Method::PUT, name_path(mode, name), write::register(owner, meta, lease.as_ref()))
-        }
-        Action::Unregister { name, .. } => (Method::DELETE, name_path(mode, name), Vec::new()),
-        Action::Join { group, member, meta, lease } => {
-            (Method::PUT, member_path(mode, group, member), write::join(meta, lease.as_ref()))
-        }
-        Action::Leave { group, member, .. } => {
-            (Method::DELETE, member_path(mode, group, member), Vec::new())
-        }
-        Action::CreateLease { lease, ttl_ms, .. } => {
-            (Method::POST, format!("/v1/{mode}/leases"), lease::create(lease.as_ref(), *ttl_ms))
-        }
-        Action::RevokeLease { lease, .. } => {
-            (Method::DELETE, format!("/v1/{mode}/leases/{}", quote(lease.as_str())), Vec::new())
-        }
-    };
-    push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
-    let mut headers = Vec::new();
+pub(super) fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRequest {
+    let mut request = bare_command(mode, action);
+    push_timeout(&mut request.path, options.timeout);
+
     match action {
-        Action::Register { condition, .. } => match condition {
-            Condition::Free => {}
-            Condition::Takeover => push(&mut path, "&takeover", true),
-            Condition::Token(token) => push(&mut path, "&token", token),
-            Condition::Unchanged(revision) => headers.push((IF_MATCH, format!("\"{revision}\""))),
-            Condition::Present => headers.push((IF_MATCH, "*".to_owned())),
-            Condition::Absent => headers.push((IF_NONE_MATCH, "*".to_owned())),
-        },
+        Action::Register { condition, .. } => add_condition(&mut request, condition),
         Action::Unregister { token, .. } | Action::Leave { token, .. } => {
-            push_token(&mut path, *token)
+            push_fencing_token(&mut request.path, *token)
         }
         Action::Join { .. } | Action::CreateLease { .. } | Action::RevokeLease { .. } => {}
     }
-    if mode == Mode::Cp && !options.forward {
-        push(&mut path, "&forward", "redirect");
+
+    push_forward(&mut request.path, mode, options);
+    push_acks(&mut request.path, mode, options);
+    request
+}
+
+/// Builds the method, path and body of a command, without parameters or headers.
+fn bare_command(mode: Mode, action: &Action) -> PreparedRequest {
+    match action {
+        Action::Register { name, owner, meta, lease, .. } => {
+            let body = write::register(owner, meta, lease.as_ref());
+            PreparedRequest::new(Method::PUT, name_path(mode, name), body)
+        }
+        Action::Unregister { name, .. } => PreparedRequest::delete(name_path(mode, name)),
+
+        Action::Join { group, member, meta, lease } => {
+            let body = write::join(meta, lease.as_ref());
+            PreparedRequest::new(Method::PUT, member_path(mode, group, member), body)
+        }
+        Action::Leave { group, member, .. } => {
+            PreparedRequest::delete(member_path(mode, group, member))
+        }
+
+        Action::CreateLease { lease, ttl_ms, .. } => {
+            let body = lease::create(lease.as_ref(), *ttl_ms);
+            PreparedRequest::new(Method::POST, format!("/v1/{mode}/leases"), body)
+        }
+        Action::RevokeLease { lease, .. } => PreparedRequest::delete(lease_path(mode, lease)),
     }
-    push_acks(&mut path, mode, options);
-    PreparedRequest { method, path, headers, body }
+}
+
+/// Adds the condition of a registration, which is either a parameter or a header.
+fn add_condition(request: &mut PreparedRequest, condition: &Condition) {
+    let PreparedRequest { path, headers, .. } = request;
+    match condition {
+        Condition::Free => {}
+        Condition::Takeover => push(path, "&takeover", true),
+        Condition::Token(token) => push(path, "&token", token),
+        Condition::Unchanged(revision) => headers.push((IF_MATCH, format!("\"{revision}\""))),
+        Condition::Present => headers.push((IF_MATCH, "*".to_owned())),
+        Condition::Absent => headers.push((IF_NONE_MATCH, "*".to_owned())),
+    }
 }
 
 /// Builds the request for a query.
-pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedRequest {
-    let mut path = match query {
+pub(super) fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedRequest {
+    let mut path = query_path(mode, query);
+    push_timeout(&mut path, options.timeout);
+    push_selection(&mut path, query);
+    push_consistency(&mut path, options);
+
+    let returns_entries = match query {
+        Query::Whereis { .. }
+        | Query::Names { .. }
+        | Query::Membership { .. }
+        | Query::Members { .. } => true,
+        Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => false,
+    };
+    if options.include_hidden && returns_entries && mode == Mode::Ap {
+        push(&mut path, "&include", "hidden");
+    }
+
+    push_forward(&mut path, mode, options);
+    PreparedRequest::get(path)
+}
+
+fn query_path(mode: Mode, query: &Query) -> String {
+    match query {
         Query::Whereis { name, .. } => name_path(mode, name),
         Query::Names { .. } => format!("/v1/{mode}/names"),
         Query::Membership { group, member, .. } => member_path(mode, group, member),
@@ -106,56 +137,45 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
             format!("/v1/{mode}/groups/{}/members", quote(group.as_str()))
         }
         Query::Groups { .. } => format!("/v1/{mode}/groups"),
-        Query::Lease { lease, .. } => format!("/v1/{mode}/leases/{}", quote(lease.as_str())),
+        Query::Lease { lease, .. } => lease_path(mode, lease),
         Query::Leases { .. } => format!("/v1/{mode}/leases"),
-    };
-    push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
+    }
+}
+
+/// Appends the parameters that narrow a query: a fencing token, or a page and its filter.
+fn push_selection(path: &mut String, query: &Query) {
     match query {
         Query::Whereis { token, .. } | Query::Membership { token, .. } => {
-            push_token(&mut path, *token)
+            push_fencing_token(path, *token)
         }
         Query::Names { page }
         | Query::Groups { page }
         | Query::Lease { page, .. }
         | Query::Leases { page, .. } => {
-            push_page(&mut path, page);
+            push_page(path, page);
             if !page.prefix.is_empty() {
-                push(&mut path, "&prefix", quote(&page.prefix));
+                push(path, "&prefix", quote(&page.prefix));
             }
         }
         Query::Members { page, node, .. } => {
-            push_page(&mut path, page);
+            push_page(path, page);
             if let Some(node) = node {
-                push(&mut path, "&node", node);
+                push(path, "&node", node);
             }
         }
     }
-    push_consistency(&mut path, options);
-    let has_hidden = match query {
-        Query::Whereis { .. }
-        | Query::Names { .. }
-        | Query::Membership { .. }
-        | Query::Members { .. } => true,
-        Query::Groups { .. } | Query::Lease { .. } | Query::Leases { .. } => false,
-    };
-    if options.include_hidden && has_hidden && mode == Mode::Ap {
-        push(&mut path, "&include", "hidden");
-    }
-    if mode == Mode::Cp && !options.forward {
-        push(&mut path, "&forward", "redirect");
-    }
-    PreparedRequest::get(path)
 }
 
-/// Builds the request for a change check.
-pub fn changed(
+/// Builds the request that checks whether names have changed since an earlier check.
+pub(super) fn changed(
     mode: Mode,
     names: &NameSelection,
     since: Option<&str>,
     options: &CallOptions,
 ) -> PreparedRequest {
     let mut path = format!("/v1/{mode}/changed");
-    push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
+    push_timeout(&mut path, options.timeout);
+
     match names {
         NameSelection::One(name) => push(&mut path, "&name", quote(name.as_str())),
         NameSelection::Prefix(prefix) => push(&mut path, "&prefix", quote(prefix)),
@@ -163,38 +183,65 @@ pub fn changed(
     if let Some(since) = since {
         push(&mut path, "&since", quote(since));
     }
+
     push_consistency(&mut path, options);
-    if mode == Mode::Cp && !options.forward {
-        push(&mut path, "&forward", "redirect");
-    }
+    push_forward(&mut path, mode, options);
     PreparedRequest::get(path)
 }
 
-/// Makes a `POST` to a registry. `path` has no parameters yet.
-pub fn post(mode: Mode, mut path: String, body: Vec<u8>, options: &CallOptions) -> PreparedRequest {
-    push(&mut path, "?timeout_ms", server_timeout_ms(options.timeout));
-    if mode == Mode::Cp && !options.forward {
-        push(&mut path, "&forward", "redirect");
-    }
-    PreparedRequest { method: Method::POST, path, headers: Vec::new(), body }
+/// Builds a `POST` to a registry. `path` has no parameters yet.
+pub(super) fn post(
+    mode: Mode,
+    mut path: String,
+    body: Vec<u8>,
+    options: &CallOptions,
+) -> PreparedRequest {
+    push_timeout(&mut path, options.timeout);
+    push_forward(&mut path, mode, options);
+    PreparedRequest::new(Method::POST, path, body)
 }
 
-pub fn inbox(mode: Mode, owner: &Owner, timeout: Duration) -> PreparedRequest {
-    let owner = quote(owner.as_str());
-    PreparedRequest::get(format!(
-        "/v1/{mode}/inbox/{owner}?timeout_ms={}",
-        server_timeout_ms(timeout)
-    ))
+/// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
+pub(crate) fn plain(
+    method: Method,
+    path: &str,
+    body: Option<&impl Serialize>,
+    timeout: Duration,
+) -> PreparedRequest {
+    let path = format!("{path}timeout_ms={}", server_timeout_ms(timeout));
+    let body = match body {
+        Some(body) => write::bytes(BODY_CAPACITY, body),
+        None => Vec::new(),
+    };
+    PreparedRequest::new(method, path, body)
 }
 
-pub fn watch(mode: Mode, watch: &WatchRequest, timeout: Duration) -> PreparedRequest {
+/// Builds the request that opens the stream of an owner's messages.
+pub(crate) fn inbox(mode: Mode, owner: &Owner, timeout: Duration) -> PreparedRequest {
+    let mut path = format!("/v1/{mode}/inbox/{}", quote(owner.as_str()));
+    push_timeout(&mut path, timeout);
+    PreparedRequest::get(path)
+}
+
+/// Builds the request that opens the stream of a watch.
+pub(crate) fn watch(mode: Mode, watch: &WatchRequest, timeout: Duration) -> PreparedRequest {
     let mut path = format!("/v1/{mode}/watch");
-    push(&mut path, "?timeout_ms", server_timeout_ms(timeout));
+    push_timeout(&mut path, timeout);
+
     let Filter { names, name_prefixes, groups, group_prefixes } = &watch.filter;
-    names.iter().for_each(|name| push(&mut path, "&name", quote(name.as_str())));
-    name_prefixes.iter().for_each(|prefix| push(&mut path, "&name_prefix", quote(prefix)));
-    groups.iter().for_each(|group| push(&mut path, "&group", quote(group.as_str())));
-    group_prefixes.iter().for_each(|prefix| push(&mut path, "&group_prefix", quote(prefix)));
+    for name in names {
+        push(&mut path, "&name", quote(name.as_str()));
+    }
+    for prefix in name_prefixes {
+        push(&mut path, "&name_prefix", quote(prefix));
+    }
+    for group in groups {
+        push(&mut path, "&group", quote(group.as_str()));
+    }
+    for prefix in group_prefixes {
+        push(&mut path, "&group_prefix", quote(prefix));
+    }
+
     if watch.initial {
         push(&mut path, "&initial", true);
     }
@@ -204,7 +251,7 @@ pub fn watch(mode: Mode, watch: &WatchRequest, timeout: Duration) -> PreparedReq
         WatchFrom::After(revision) => push(&mut path, "&after", quote(&revision.to_string())),
         WatchFrom::Resume(revision) => headers.push((LAST_EVENT_ID, revision.to_string())),
     }
-    PreparedRequest { method: Method::GET, path, headers, body: Vec::new() }
+    PreparedRequest { headers, ..PreparedRequest::get(path) }
 }
 
 fn name_path(mode: Mode, name: &Name) -> String {
@@ -213,6 +260,31 @@ fn name_path(mode: Mode, name: &Name) -> String {
 
 fn member_path(mode: Mode, group: &Group, member: &Member) -> String {
     format!("/v1/{mode}/groups/{}/members/{}", quote(group.as_str()), quote(member.as_str()))
+}
+
+fn lease_path(mode: Mode, lease: &LeaseId) -> String {
+    format!("/v1/{mode}/leases/{}", quote(lease.as_str()))
+}
+
+/// Appends the timeout, which has to be the first parameter.
+fn push_timeout(path: &mut String, timeout: Duration) {
+    push(path, "?timeout_ms", server_timeout_ms(timeout));
+}
+
+/// Returns the server's timeout, which is a tenth shorter than the client's, but by at most
+/// [`RESPONSE_MARGIN_MAX`]. A server that gives up in time can often report that the command was
+/// not applied, whereas the client's own timeout leaves the outcome unknown.
+fn server_timeout_ms(timeout: Duration) -> u64 {
+    let margin = (timeout / 10).min(RESPONSE_MARGIN_MAX);
+    let timeout_ms = (timeout - margin).as_millis() as u64;
+    timeout_ms.clamp(1, SERVER_TIMEOUT_MS_MAX)
+}
+
+/// Asks a `cp` follower to name the leader instead of forwarding, if the options say so.
+fn push_forward(path: &mut String, mode: Mode, options: &CallOptions) {
+    if mode == Mode::Cp && !options.forward {
+        push(path, "&forward", "redirect");
+    }
 }
 
 fn push_consistency(path: &mut String, options: &CallOptions) {
@@ -228,14 +300,17 @@ fn push_consistency(path: &mut String, options: &CallOptions) {
     }
 }
 
-fn push_token(path: &mut String, token: Option<Token>) {
+fn push_fencing_token(path: &mut String, token: Option<Token>) {
     if let Some(token) = token {
         push(path, "&token", token);
     }
 }
 
-pub fn push_acks(path: &mut String, mode: Mode, options: &CallOptions) {
-    if let (Mode::Ap, Some(acks)) = (mode, options.acks) {
+/// Appends the number of `ap` nodes that must store a write, if the options have one.
+pub(super) fn push_acks(path: &mut String, mode: Mode, options: &CallOptions) {
+    if mode == Mode::Ap
+        && let Some(acks) = options.acks
+    {
         push(path, "&w", acks);
     }
 }
@@ -249,6 +324,7 @@ fn push_page(path: &mut String, page: &Page) {
     }
 }
 
-fn push(path: &mut String, name: &str, value: impl std::fmt::Display) {
+/// Appends a parameter. `name` begins with its separator, and `value` must already be quoted.
+fn push(path: &mut String, name: &str, value: impl Display) {
     write!(path, "{name}={value}").expect("writing to a String never fails");
 }

@@ -1,7 +1,20 @@
-//! Derives the outcome of a request from its response, using the table in `wire::status`. Any other
-//! response leaves the outcome unknown.
+//! Parses a response, and decides what it proves about a command (protocol C3).
+//!
+//! The body of an error response is a *problem*: a JSON object with an error [`Code`].
+//!
+//! | response | result |
+//! |---|---|
+//! | a success | the value |
+//! | a problem such as "the name is taken" | a [`Rejection`], which is a result, not an error |
+//! | a problem that says `not_applied`, with the status of its code | `NotApplied` |
+//! | any other problem | `Unknown` |
+//! | anything that cannot be parsed | `Unknown` |
+//!
+//! The status alone proves nothing. For example, a proxy may respond with 503 after it has passed
+//! the command on. A query changes nothing, so its failure is only a [`Cause`].
 
-use hyper::HeaderMap;
+use std::str::FromStr;
+
 use quorate_api::{
     Action, Code, DecodeError, FailureOutcome, FailureReason, Mode, Outcome, Provenance, Query,
     QueryResult, ReceivedProblem, Rejection, Reply, Revision, header, read,
@@ -11,116 +24,125 @@ use serde::de::DeserializeOwned;
 use super::connection::Response;
 use crate::error::{Cause, CommandError};
 
-/// Reads the outcome of a command.
-pub fn outcome(
+/// The mode for parsing a problem that has no fencing token or revision, where it does not matter.
+const ANY_MODE: Mode = Mode::Cp;
+
+/// The registry's response to a write: the value that the write has produced, or its rejection.
+type WriteReply<T> = Reply<Result<T, Rejection>>;
+
+/// Parses the response to a command.
+pub(super) fn parse_command(
     mode: Mode,
     action: &Action,
     response: &Response,
 ) -> Result<Reply<Outcome>, CommandError> {
     let Reply { value, revision, provenance } =
-        result(mode, response, |body| read::outcome(mode, action, response.status, body))?;
+        parse_write(mode, response, |body| read::outcome(mode, action, response.status, body))?;
     Ok(Reply { value: value.unwrap_or_else(Outcome::Rejected), revision, provenance })
 }
 
-/// Parses the response to a write. `read` parses the body of a successful response.
-pub fn result<T>(
+/// Parses the response to any write. `parse_body` parses the body of a successful response.
+pub(super) fn parse_write<T>(
     mode: Mode,
     response: &Response,
-    read: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
-) -> Result<Reply<Result<T, Rejection>>, CommandError> {
-    let invalid_response =
-        |reason: DecodeError| CommandError::Unknown(unreadable(response, &reason));
-    if response.status < 300 {
-        let value = read(&response.body).map_err(invalid_response)?;
-        return reply(mode, response, Ok(value)).map_err(CommandError::Unknown);
+    parse_body: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
+) -> Result<WriteReply<T>, CommandError> {
+    let unknown = |reason| CommandError::Unknown(unreadable(response, reason));
+
+    if is_success(response) {
+        let value = parse_body(&response.body).map_err(unknown)?;
+        return with_headers(mode, response, Ok(value)).map_err(CommandError::Unknown);
     }
-    let problem = read::problem(mode, &response.body).map_err(invalid_response)?;
-    if let Some(rejection) = read::rejection(mode, &problem).map_err(invalid_response)? {
-        if problem.code.row().status != response.status {
-            return Err(invalid_response(DecodeError::Status(response.status)));
-        }
-        return reply(mode, response, Err(rejection)).map_err(CommandError::Unknown);
+
+    let problem = read::problem(mode, &response.body).map_err(unknown)?;
+    let Some(rejection) = read::rejection(mode, &problem).map_err(unknown)? else {
+        return Err(command_error(mode, response, problem));
+    };
+
+    // A rejection with the wrong status may come from a proxy, and proves nothing.
+    if problem.code.row().status != response.status {
+        return Err(unknown(DecodeError::Status(response.status)));
     }
-    Err(command_error(mode, response, problem))
+    with_headers(mode, response, Err(rejection)).map_err(CommandError::Unknown)
+}
+
+/// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
+pub(super) fn parse_change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
+    if is_success(response) {
+        return parse_json(response).map_err(CommandError::Unknown);
+    }
+
+    match read::problem(ANY_MODE, &response.body) {
+        Ok(problem) => Err(command_error(ANY_MODE, response, problem)),
+        Err(reason) => Err(CommandError::Unknown(unreadable(response, reason))),
+    }
+}
+
+/// Decides whether a problem proves that its command was not applied.
+fn command_error(mode: Mode, response: &Response, problem: ReceivedProblem) -> CommandError {
+    match problem.code.outcome(response.status, problem.outcome) {
+        FailureOutcome::NotApplied => CommandError::NotApplied(cause_of(mode, problem)),
+        FailureOutcome::Unknown => CommandError::Unknown(cause_of(mode, problem)),
+    }
 }
 
 /// Parses the response to a query.
-pub fn query_result(
+pub(super) fn parse_query(
     mode: Mode,
     query: &Query,
     response: &Response,
 ) -> Result<Reply<QueryResult>, Cause> {
-    let invalid_response = |reason: DecodeError| unreadable(response, &reason);
+    let invalid = |reason| unreadable(response, reason);
+
     if response.status == 200 {
-        let value = read::query_result(mode, query, &response.body).map_err(invalid_response)?;
-        return reply(mode, response, value);
+        let value = read::query_result(mode, query, &response.body).map_err(invalid)?;
+        return with_headers(mode, response, value);
     }
-    let problem = read::problem(mode, &response.body).map_err(invalid_response)?;
-    match read::rejection(mode, &problem).map_err(invalid_response)? {
-        Some(rejection) => reply(mode, response, QueryResult::Rejected(rejection)),
-        None => Err(cause(mode, problem)),
+
+    let problem = read::problem(mode, &response.body).map_err(invalid)?;
+    match read::rejection(mode, &problem).map_err(invalid)? {
+        Some(rejection) => with_headers(mode, response, QueryResult::Rejected(rejection)),
+        None => Err(cause_of(mode, problem)),
     }
 }
 
 /// Parses the response to a request that is independent of the mode.
-pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
-    if response.status < 300 {
-        return serde_json::from_slice(&response.body)
-            .map_err(|error| unreadable(response, &error.into()));
-    }
-    // Such an error contains no fencing token or revision, so the mode does not matter.
-    Err(failure(Mode::Cp, response))
-}
-
-/// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
-pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
-    let invalid_response = |error: DecodeError| CommandError::Unknown(unreadable(response, &error));
-    if response.status < 300 {
-        return serde_json::from_slice(&response.body)
-            .map_err(|error| invalid_response(error.into()));
-    }
-    let problem = read::problem(Mode::Cp, &response.body).map_err(invalid_response)?;
-    Err(command_error(Mode::Cp, response, problem))
+pub(super) fn parse_plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
+    if is_success(response) { parse_json(response) } else { Err(failure(ANY_MODE, response)) }
 }
 
 /// Returns the id of the cluster that a response names in its header.
-pub fn cluster_id(response: &Response) -> Option<String> {
-    text(&response.headers, header::CLUSTER_ID).map(str::to_owned)
+pub(crate) fn cluster_id(response: &Response) -> Option<String> {
+    header_text(response, header::CLUSTER_ID).map(str::to_owned)
 }
 
 /// Returns the mode that a response names in its header, or why the request did not get that far.
-pub fn mode(response: &Response) -> Result<Mode, Cause> {
-    let mode = text(&response.headers, header::MODE).and_then(|text| text.parse().ok());
-    mode.ok_or_else(|| failure(Mode::Cp, response))
+pub(super) fn parse_mode(response: &Response) -> Result<Mode, Cause> {
+    parse_header(response, header::MODE).ok_or_else(|| failure(ANY_MODE, response))
 }
 
-/// Reads why a request failed.
-pub fn failure(mode: Mode, response: &Response) -> Cause {
+/// Returns the cause that an error response reports.
+pub(crate) fn failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {
-        Ok(problem) => cause(mode, problem),
-        Err(error) => unreadable(response, &error),
+        Ok(problem) => cause_of(mode, problem),
+        Err(reason) => unreadable(response, reason),
     }
 }
 
-/// Parses the response to a stream that was not opened.
-pub fn stream_failure(mode: Mode, response: &Response) -> Cause {
+/// Returns the cause for which a server has not opened a stream.
+pub(crate) fn stream_failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {
         // A stream can wait for room indefinitely, so its user needs to know which limit to raise.
-        Ok(ReceivedProblem { code: code @ Code::Overloaded, detail: Some(detail), .. }) => {
-            Cause::Rejected { code, detail }
+        Ok(ReceivedProblem { code: Code::Overloaded, detail: Some(detail), .. }) => {
+            Cause::Rejected { code: Code::Overloaded, detail }
         }
         _ => failure(mode, response),
     }
 }
 
-fn command_error(mode: Mode, response: &Response, problem: ReceivedProblem) -> CommandError {
-    match problem.code.outcome(response.status, problem.outcome) {
-        FailureOutcome::NotApplied => CommandError::NotApplied(cause(mode, problem)),
-        FailureOutcome::Unknown => CommandError::Unknown(cause(mode, problem)),
-    }
-}
-
-fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
+/// Translates a problem. The server's own failures become [`Cause::Server`], and all other codes
+/// become [`Cause::Rejected`].
+fn cause_of(mode: Mode, problem: ReceivedProblem) -> Cause {
     let reason = match problem.code {
         Code::NoLeader => FailureReason::NoLeader,
         Code::NoQuorum => FailureReason::NoQuorum,
@@ -144,29 +166,40 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
 }
 
 /// Combines a value from the body with the revision and provenance from the headers.
-fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause> {
-    let revision = text(&response.headers, header::REVISION)
-        .and_then(|text| Revision::parse(mode, text).ok())
-        .ok_or_else(|| {
-            Cause::InvalidResponse(format!("status {} without a revision", response.status))
-        })?;
-    let share = |name| text(&response.headers, name).and_then(header::parse_share);
-    let flag = |name| text(&response.headers, name).and_then(|text| text.parse().ok());
+fn with_headers<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause> {
+    let revision_text = header_text(response, header::REVISION);
+    let Some(Ok(revision)) = revision_text.map(|text| Revision::parse(mode, text)) else {
+        let reason = format!("status {} without a revision", response.status);
+        return Err(Cause::InvalidResponse(reason));
+    };
+
     let provenance = Provenance {
-        peers: share(header::PEERS),
-        is_sure: flag(header::SURE),
-        staleness_ms: text(&response.headers, header::STALENESS_MS)
-            .and_then(|text| text.parse().ok()),
-        acks: share(header::ACKS),
-        is_reserved: flag(header::RESERVED),
+        peers: header_text(response, header::PEERS).and_then(header::parse_share),
+        is_sure: parse_header(response, header::SURE),
+        staleness_ms: parse_header(response, header::STALENESS_MS),
+        acks: header_text(response, header::ACKS).and_then(header::parse_share),
+        is_reserved: parse_header(response, header::RESERVED),
     };
     Ok(Reply { value, revision, provenance })
 }
 
-fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    headers.get(name)?.to_str().ok()
+fn is_success(response: &Response) -> bool {
+    response.status < 300
 }
 
-fn unreadable(response: &Response, reason: &DecodeError) -> Cause {
+fn parse_json<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
+    serde_json::from_slice(&response.body).map_err(|error| unreadable(response, error.into()))
+}
+
+/// Parses a header. A malformed header counts as absent.
+fn parse_header<T: FromStr>(response: &Response, name: &str) -> Option<T> {
+    header_text(response, name)?.parse().ok()
+}
+
+fn header_text<'r>(response: &'r Response, name: &str) -> Option<&'r str> {
+    response.headers.get(name)?.to_str().ok()
+}
+
+fn unreadable(response: &Response, reason: DecodeError) -> Cause {
     Cause::InvalidResponse(format!("status {}: {reason}", response.status))
 }

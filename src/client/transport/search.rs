@@ -1,4 +1,9 @@
-//! `ap`: searches for a better server when the current server responds but is unsure.
+//! Searches for a better server while the current `ap` server is unsure (protocol H4).
+//!
+//! An `ap` server keeps responding while it is partitioned, so failover never leaves it. But each
+//! response shows whether the server is *unsure*, which means that it may be missing live entries,
+//! and how many peers it reaches. A search sends a query to all other servers, and compares their
+//! responses by [`Standing`].
 
 use std::time::Duration;
 
@@ -13,11 +18,11 @@ use super::options::CallOptions;
 
 /// The timeout of a background search.
 pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a search may delay a request that already has a response.
+/// The longest time that a search may delay a request that already has a response.
 pub(crate) const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How good a server is for a client, from worst to best. A lease moves only to a better server,
-/// so it does not go back and forth (protocol H4).
+/// The quality of a server, from worst to best. A lease moves only to a better server, so that it
+/// does not go back and forth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
     /// The server reaches at most half of all servers.
@@ -30,37 +35,33 @@ pub(crate) enum Standing {
 }
 
 impl Standing {
+    /// Judges a server by one of its responses.
     pub fn of(provenance: &Provenance) -> Self {
-        match (provenance.is_sure, provenance.peers) {
-            (None | Some(true), _) => Self::Sure,
-            // The server counts towards the majority, but is not included in `peers`.
-            (Some(false), Some((reached, peers))) if reached < peers.div_ceil(2) => {
-                Self::NoMajority
-            }
-            (Some(false), _) => Self::Unsure,
+        // A `cp` response has no such flag.
+        if provenance.is_sure != Some(false) {
+            return Self::Sure;
+        }
+
+        // The server counts towards the majority, but is not included in `peers`. With five
+        // servers, it has to reach two of its four peers.
+        match provenance.peers {
+            Some((reached, peers)) if reached < peers.div_ceil(2) => Self::NoMajority,
+            _ => Self::Unsure,
         }
     }
 }
 
-/// Returns a query that is cheap, and that every credential may make.
-pub(crate) fn probe() -> Query {
-    Query::Leases { page: Page { limit: 1, ..Page::default() }, of: None }
-}
-
-/// Sends a query to one server. Returns `None` if it fails or times out.
-pub(crate) async fn ask_one(
+/// Returns another server with a better standing, if one responds in time.
+pub(crate) async fn find_better(
     servers: &Servers,
-    at: Position,
-    query: &Query,
-    options: &CallOptions,
-) -> Option<Reply<QueryResult>> {
-    let deadline = Instant::now() + options.timeout;
-    let caller = servers.caller(at, deadline).await.ok()?;
-    let options = CallOptions {
-        timeout: deadline.saturating_duration_since(Instant::now()),
-        ..options.clone()
-    };
-    caller.call(Call::query(Mode::Ap, query), &options).await.ok()
+    except: Position,
+    than: Standing,
+    timeout: Duration,
+) -> Option<Position> {
+    let is_better = |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) > than;
+    let options = CallOptions::with_timeout(timeout);
+    let (_, better) = ask_others(servers, except, &probe(), &options, is_better).await?;
+    Some(better)
 }
 
 /// Sends a query to all servers except one, and returns the first wanted response. The queries are
@@ -73,26 +74,39 @@ pub(crate) async fn ask_others(
     is_wanted: impl Fn(&Reply<QueryResult>) -> bool,
 ) -> Option<(Reply<QueryResult>, Position)> {
     let mut responses = FuturesUnordered::new();
-    for at in servers.all().into_iter().filter(|at| *at != except) {
-        responses.push(async move { Some((ask_one(servers, at, query, options).await?, at)) });
+    for at in servers.all() {
+        if at != except {
+            responses.push(async move { (ask_one(servers, at, query, options).await, at) });
+        }
     }
-    while let Some(result) = responses.next().await {
-        if result.as_ref().is_some_and(|(reply, _)| is_wanted(reply)) {
-            return result;
+
+    while let Some((reply, at)) = responses.next().await {
+        if let Some(reply) = reply
+            && is_wanted(&reply)
+        {
+            return Some((reply, at));
         }
     }
     None
 }
 
-/// Returns another server with a better standing, if one responds in time.
-pub(crate) async fn find_better(
+/// Sends a query to one server. Returns `None` if it fails or times out.
+pub(crate) async fn ask_one(
     servers: &Servers,
-    except: Position,
-    than: Standing,
-    timeout: Duration,
-) -> Option<Position> {
-    let is_better = |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) > than;
-    ask_others(servers, except, &probe(), &CallOptions::with_timeout(timeout), is_better)
-        .await
-        .map(|(_, at)| at)
+    at: Position,
+    query: &Query,
+    options: &CallOptions,
+) -> Option<Reply<QueryResult>> {
+    let deadline = Instant::now() + options.timeout;
+    let client = servers.caller(at, deadline).await.ok()?;
+
+    // The lookup of the host name may have used some of the time.
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let options = CallOptions { timeout, ..options.clone() };
+    client.call(Call::query(Mode::Ap, query), &options).await.ok()
+}
+
+/// Returns a query that is cheap, and that every credential may make.
+pub(crate) fn probe() -> Query {
+    Query::Leases { page: Page { limit: 1, ..Page::default() }, of: None }
 }

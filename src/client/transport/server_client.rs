@@ -1,7 +1,16 @@
-//! One request to one server, with one deadline. Nothing is retried, so that a recorded history
+//! One attempt at one server, with one deadline. Nothing is retried, so that a recorded history
 //! shows the outcome of each individual request.
+//!
+//! If an attempt gets no response, only one fact decides its outcome (protocol C3):
+//!
+//! - *Not applied:* no byte of the request was sent. For example, the connection was refused.
+//! - *Unknown:* some byte may have been sent. For example, the response did not arrive in time.
+//!
+//! `ServerClient::exchange` draws that line, and enforces the deadline. If a response does arrive,
+//! the [`Call`] reads the outcome from it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::access::{Access, AccessToken};
 use super::call::{Call, Target};
-use super::connection::{Connection, Response, ResponseStart};
+use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::endpoint::{Endpoint, UrlError};
 use super::env::ClientEnv;
 use super::options::CallOptions;
@@ -33,8 +42,10 @@ use crate::error::{CallError, Cause, CommandError, IoError};
 #[derive(Debug)]
 pub struct ServerClient {
     endpoint: Endpoint,
+    /// The open connections that no request is using.
     idle: Arc<ConnectionPool>,
-    /// The pools for the addresses of the server's name, which all access tokens share.
+    /// The pool for each address of the server's host name. Clients that differ only in their
+    /// access token share these pools.
     pools: Arc<Mutex<BTreeMap<SocketAddr, Arc<ConnectionPool>>>>,
 }
 
@@ -46,10 +57,10 @@ impl ServerClient {
 
     /// Creates a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
     pub fn with_access(base_url: &str, access: &Access) -> Result<Self, UrlError> {
-        Endpoint::parse(base_url, access).map(Self::of)
+        Endpoint::parse(base_url, access).map(Self::from_endpoint)
     }
 
-    fn of(endpoint: Endpoint) -> Self {
+    fn from_endpoint(endpoint: Endpoint) -> Self {
         Self { endpoint, idle: Arc::default(), pools: Arc::default() }
     }
 
@@ -58,46 +69,17 @@ impl ServerClient {
         &self.endpoint.url
     }
 
-    pub(crate) fn env(&self) -> &dyn ClientEnv {
+    pub(super) fn env(&self) -> &dyn ClientEnv {
         &*self.endpoint.env
     }
 
     pub(crate) fn host(&self) -> &Host {
         &self.endpoint.host
     }
+}
 
-    /// Returns a client of one address of this server's name.
-    pub(crate) fn at_address(&self, address: SocketAddr) -> Self {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        pools.retain(|_, pool| Arc::strong_count(pool) > 1);
-        Self { idle: pools.entry(address).or_default().clone(), ..self.at_addresses(&[address]) }
-    }
-
-    /// Returns a client that connects to these addresses instead of resolving the server's name.
-    /// The `Host` header and the name in the certificate stay the same.
-    #[must_use = "this returns a copy, and leaves the client unchanged"]
-    pub fn at_addresses(&self, addresses: &[SocketAddr]) -> Self {
-        Self::of(Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() })
-    }
-
-    /// Returns a client of another server, with the same certificates. It has no access token,
-    /// because that goes only to the endpoints that the user has chosen.
-    pub(crate) fn at_url(&self, url: &str) -> Option<Self> {
-        Some(Self::of(self.endpoint.at(url)?).with_access_token(&AccessToken::default()))
-    }
-
-    /// Returns a client of the same server that sends another access token.
-    pub(crate) fn with_access_token(&self, token: &AccessToken) -> Self {
-        Self {
-            endpoint: Endpoint {
-                credential: Reloadable::Fixed(token.clone()),
-                ..self.endpoint.clone()
-            },
-            idle: self.idle.clone(),
-            pools: self.pools.clone(),
-        }
-    }
-
+/// Requests to the API.
+impl ServerClient {
     /// Sends a request once, without retries. A membership change first transfers the leadership
     /// to this server, because no other node can apply one.
     pub async fn call<T, E: CallError>(
@@ -108,6 +90,7 @@ impl ServerClient {
         self.attempt(&call, options).await
     }
 
+    /// Does the work of [`call`](Self::call), but borrows the request so that it can be retried.
     pub(crate) async fn attempt<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
@@ -115,43 +98,183 @@ impl ServerClient {
     ) -> Result<T, E> {
         match call.target {
             Target::AnyNode => self.request_here(call, options).await,
-            Target::Leader { removes } => self
-                .request_at_leader(call, removes, &[], options.timeout)
-                .await
-                .map_err(E::from_command_error),
+            Target::Leader { removes } => {
+                let result = self.request_at_leader(call, removes, &[], options.timeout).await;
+                result.map_err(E::from_command_error)
+            }
         }
     }
 
+    /// Sends a request to this server, whatever the request's target is, and parses the response.
     pub(super) async fn request_here<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
         options: &CallOptions,
     ) -> Result<T, E> {
-        let response = self
-            .exchange((call.request)(options)?, call.token, options)
-            .await
-            .map_err(E::from_command_error)?;
+        let prepared = (call.request)(options)?;
+        let response =
+            self.exchange(prepared, call.token, options).await.map_err(E::from_command_error)?;
         (call.read)(&response)
     }
 
+    /// Sends one request and reads the whole response, within `options.timeout`.
+    async fn exchange(
+        &self,
+        prepared: PreparedRequest,
+        token: Option<&AccessToken>,
+        options: &CallOptions,
+    ) -> Result<Response, CommandError> {
+        let now = Instant::now();
+        let deadline = now + options.timeout;
+        let connect_deadline = now + options.connect_timeout.min(options.timeout);
+        let request = self.encode(prepared, token).map_err(CommandError::NotApplied)?;
+
+        // The deadline cancels `send` wherever it is waiting, so `send` keeps this flag up to date.
+        let mut may_be_sent = false;
+        let sending = self.send(request, connect_deadline, &mut may_be_sent);
+        let result = match timeout_at(deadline, sending).await {
+            Ok(result) => result,
+            Err(_) if may_be_sent => Err(CommandError::Unknown(Cause::TimedOut)),
+            Err(_) => Err(CommandError::NotApplied(Cause::TimedOut)),
+        };
+
+        if result.is_err() {
+            self.close_idle();
+        }
+        result
+    }
+
+    /// Sends a request over an idle connection, or else over a new one. At every await point,
+    /// `may_be_sent` is true unless the server has certainly received nothing.
+    async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        connect_deadline: Instant,
+        may_be_sent: &mut bool,
+    ) -> Result<Response, CommandError> {
+        while let Some(mut connection) = self.idle.take() {
+            if !connection.is_ready().await {
+                continue;
+            }
+
+            *may_be_sent = true;
+            match connection.exchange(request).await {
+                Ok(response) => {
+                    self.idle.put(connection);
+                    return Ok(response);
+                }
+                // The server had closed this connection. Nothing was sent, so trying another
+                // connection is not a retry.
+                Err(ExchangeError::NotSent { request: unsent, .. }) => {
+                    request = *unsent;
+                    *may_be_sent = false;
+                }
+                Err(ExchangeError::MaybeSent(cause)) => return Err(CommandError::Unknown(cause)),
+            }
+        }
+
+        let mut connection =
+            self.connect(connect_deadline).await.map_err(CommandError::NotApplied)?;
+
+        *may_be_sent = true;
+        match connection.exchange(request).await {
+            Ok(response) => {
+                self.idle.put(connection);
+                Ok(response)
+            }
+            Err(ExchangeError::NotSent { cause, .. }) => Err(CommandError::NotApplied(cause)),
+            Err(ExchangeError::MaybeSent(cause)) => Err(CommandError::Unknown(cause)),
+        }
+    }
+
+    /// Sends one request whose response may be a stream, over a connection of its own. The timeout
+    /// does not cover the body of a stream.
+    pub(crate) async fn stream(
+        &self,
+        prepared: PreparedRequest,
+        timeout: Duration,
+    ) -> Result<ResponseStart, Cause> {
+        let deadline = Instant::now() + timeout;
+        let request = self.encode(prepared, None)?;
+
+        let start = async {
+            let connection = self.connect(deadline).await?;
+            connection.start(request).await
+        };
+        timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
+    }
+
+    /// Encodes a request, with `token` or else with the client's own access token.
+    fn encode(
+        &self,
+        prepared: PreparedRequest,
+        token: Option<&AccessToken>,
+    ) -> Result<Request<Full<Bytes>>, Cause> {
+        let token = match token {
+            Some(token) => token.clone(),
+            None => self.endpoint.credential.current(),
+        };
+
+        let mut builder = Request::builder()
+            .method(prepared.method)
+            .uri(prepared.path)
+            .header(HOST, &self.endpoint.authority);
+        if let AccessToken(Some(bearer)) = token {
+            builder = builder.header(AUTHORIZATION, bearer);
+        }
+        if let Some(id) = &self.endpoint.cluster_id {
+            builder = builder.header(header::CLUSTER_ID, id);
+        }
+        for (name, value) in prepared.headers {
+            builder = builder.header(name, value);
+        }
+
+        builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
+            let reason = format!("the request cannot be encoded as HTTP: {error}");
+            Cause::Unreachable(IoError::other(reason))
+        })
+    }
+
+    /// Opens a new connection that is ready for a request.
+    async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
+        let Ok(opened) = timeout_at(deadline, Connection::open(&self.endpoint)).await else {
+            return Err(Cause::Unreachable(io::Error::from(io::ErrorKind::TimedOut).into()));
+        };
+
+        let mut connection = opened?;
+        if !connection.is_ready().await {
+            let reason = IoError::other("the connection was closed immediately");
+            return Err(Cause::Unreachable(reason));
+        }
+        Ok(connection)
+    }
+
+    /// Returns whether an idle connection has received a response within the last few seconds.
+    pub(super) fn has_responded_recently(&self) -> bool {
+        self.idle.has_fresh()
+    }
+
+    /// Empties the pool after a timeout or a broken connection. The other connections have probably
+    /// failed too, for example with a load balancer, and each would cost another timeout.
+    pub(crate) fn close_idle(&self) {
+        self.idle.clear();
+    }
+}
+
+/// Raw HTTP requests, for health checks and for other APIs.
+impl ServerClient {
     /// Sends a `GET` for a raw path. Returns the status and the body.
     pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
-        let response = self
-            .exchange(
-                PreparedRequest::get(path.to_owned()),
-                None,
-                &CallOptions::with_timeout(timeout),
-            )
-            .await
-            .map_err(Cause::from_command_error)?;
+        let prepared = PreparedRequest::get(path.to_owned());
+        let options = CallOptions::with_timeout(timeout);
+        let response =
+            self.exchange(prepared, None, &options).await.map_err(Cause::from_command_error)?;
         Ok((response.status, response.body))
     }
 
     /// Sends a `GET` for a raw path over a new connection. Returns the status.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
-        let request = self
-            .http(PreparedRequest::get(path.to_owned()), None)
-            .map_err(Cause::from_command_error)?;
+        let request = self.encode(PreparedRequest::get(path.to_owned()), None)?;
         Ok(self.head_of(request, timeout).await?.status.as_u16())
     }
 
@@ -176,133 +299,48 @@ impl ServerClient {
     ) -> Result<(u16, Bytes), CommandError> {
         let body = serde_json::to_vec(body)
             .map_err(|error| CommandError::NotApplied(Cause::InvalidResponse(error.to_string())))?;
-        let prepared = PreparedRequest {
-            method: Method::POST,
-            path: path.to_owned(),
-            headers: Vec::new(),
-            body,
-        };
+        let prepared = PreparedRequest::new(Method::POST, path.to_owned(), body);
         let response = self.exchange(prepared, None, &CallOptions::with_timeout(timeout)).await?;
         Ok((response.status, response.body))
     }
+}
 
-    /// Sends one request and reads the whole response. It was not applied if no byte was sent.
-    async fn exchange(
-        &self,
-        prepared: PreparedRequest,
-        token: Option<&AccessToken>,
-        options: &CallOptions,
-    ) -> Result<Response, CommandError> {
-        let now = Instant::now();
-        let connect_by = now + options.connect_timeout.min(options.timeout);
-        let request = self.http(prepared, token)?;
-        let mut sent = false;
-        let exchange = self.exchange_once(request, connect_by, &mut sent);
-        let result = match timeout_at(now + options.timeout, exchange).await {
-            Ok(result) => result,
-            Err(_) if sent => Err(CommandError::Unknown(Cause::TimedOut)),
-            Err(_) => Err(CommandError::NotApplied(Cause::TimedOut)),
-        };
-        result.inspect_err(|_| self.close_idle())
+/// Copies of a client for another address or access token.
+impl ServerClient {
+    /// Returns a client of one address of this server's name.
+    pub(crate) fn at_address(&self, address: SocketAddr) -> Self {
+        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // A pool that only this map refers to belongs to an address that is no longer in use.
+        pools.retain(|_, pool| Arc::strong_count(pool) > 1);
+        let idle = pools.entry(address).or_default().clone();
+        Self { idle, ..self.at_addresses(&[address]) }
     }
 
-    /// Sends one request whose response may be a stream, over a connection of its own.
-    pub(crate) async fn stream(
-        &self,
-        prepared: PreparedRequest,
-        timeout: Duration,
-    ) -> Result<ResponseStart, Cause> {
-        let deadline = Instant::now() + timeout;
-        let request = self.http(prepared, None).map_err(Cause::from_command_error)?;
-        let start = async { self.connect(deadline).await?.start(request).await };
-        timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
+    /// Returns a client that connects to these addresses instead of resolving the server's name.
+    /// The `Host` header and the name in the certificate stay the same.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn at_addresses(&self, addresses: &[SocketAddr]) -> Self {
+        Self::from_endpoint(Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() })
     }
 
-    /// Encodes a request, with `token` or else with the client's own access token.
-    fn http(
-        &self,
-        prepared: PreparedRequest,
-        token: Option<&AccessToken>,
-    ) -> Result<Request<Full<Bytes>>, CommandError> {
-        let mut builder = Request::builder()
-            .method(prepared.method)
-            .uri(prepared.path)
-            .header(HOST, &self.endpoint.authority);
-        let token = token.cloned().unwrap_or_else(|| self.endpoint.credential.current());
-        if let Some(credential) = token.0 {
-            builder = builder.header(AUTHORIZATION, credential);
+    /// Returns a client of another server, with the same certificates. It has no access token,
+    /// because that goes only to the endpoints that the user has chosen.
+    pub(crate) fn at_url(&self, url: &str) -> Option<Self> {
+        let other = Self::from_endpoint(self.endpoint.at(url)?);
+        Some(other.with_access_token(&AccessToken::default()))
+    }
+
+    /// Returns a client of the same server that sends another access token.
+    pub(super) fn with_access_token(&self, token: &AccessToken) -> Self {
+        Self {
+            endpoint: Endpoint {
+                credential: Reloadable::Fixed(token.clone()),
+                ..self.endpoint.clone()
+            },
+            idle: self.idle.clone(),
+            pools: self.pools.clone(),
         }
-        if let Some(id) = &self.endpoint.cluster_id {
-            builder = builder.header(header::CLUSTER_ID, id);
-        }
-        for (name, value) in prepared.headers {
-            builder = builder.header(name, value);
-        }
-        builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
-            CommandError::NotApplied(Cause::Unreachable(IoError::other(format!(
-                "the request cannot be encoded as HTTP: {error}"
-            ))))
-        })
-    }
-
-    /// Sends the request over an idle or new connection. `sent` records whether the server may have
-    /// received the request, even if a timeout cancels this future.
-    async fn exchange_once(
-        &self,
-        mut request: Request<Full<Bytes>>,
-        connect_by: Instant,
-        sent: &mut bool,
-    ) -> Result<Response, CommandError> {
-        while let Some(mut idle) = self.idle.take() {
-            if !idle.is_ready().await {
-                continue;
-            }
-            *sent = true;
-            match idle.exchange(request).await {
-                Ok(response) => return Ok(self.keep(idle, response)),
-                // The server had closed the connection and nothing was sent, so this is not a
-                // retry.
-                Err((Some(unsent), _)) => request = unsent,
-                Err((None, cause)) => return Err(CommandError::Unknown(cause)),
-            }
-            *sent = false;
-        }
-        let mut connection = self.connect(connect_by).await.map_err(CommandError::NotApplied)?;
-        *sent = true;
-        match connection.exchange(request).await {
-            Ok(response) => Ok(self.keep(connection, response)),
-            Err((Some(_), cause)) => Err(CommandError::NotApplied(cause)),
-            Err((None, cause)) => Err(CommandError::Unknown(cause)),
-        }
-    }
-
-    async fn connect(&self, deadline: Instant) -> Result<Connection, Cause> {
-        let opened = timeout_at(deadline, Connection::open(&self.endpoint)).await;
-        let mut connection = opened.unwrap_or_else(|_| {
-            Err(Cause::Unreachable(std::io::Error::from(std::io::ErrorKind::TimedOut).into()))
-        })?;
-        match connection.is_ready().await {
-            true => Ok(connection),
-            false => {
-                Err(Cause::Unreachable(IoError::other("the connection was closed immediately")))
-            }
-        }
-    }
-
-    /// Returns whether an idle connection has received a response within the last few seconds.
-    pub(crate) fn has_responded_recently(&self) -> bool {
-        self.idle.has_fresh()
-    }
-
-    /// Empties the pool after a timeout or a broken connection. The other connections have probably
-    /// failed too, for example with a load balancer, and each would cost another timeout.
-    pub(crate) fn close_idle(&self) {
-        self.idle.clear();
-    }
-
-    fn keep(&self, connection: Connection, response: Response) -> Response {
-        self.idle.put(connection);
-        response
     }
 }
 

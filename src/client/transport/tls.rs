@@ -1,4 +1,8 @@
-//! The TLS certificates of both sides.
+//! Builds the TLS configuration for each new connection.
+//!
+//! A configuration has two parts, which may both come from files that change (protocol H8). The
+//! *verifier* checks the server's certificate against the trusted CA certificates (the *roots*).
+//! The *identity* is the client's own certificate chain and private key, if it has them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -18,42 +22,74 @@ use crate::error::{AccessError, BoxedError, IoError};
 type Verifier = Arc<dyn ServerCertVerifier>;
 type Identity = Arc<dyn ResolvesClientCert>;
 
+/// The origins of a client's certificate chain and of its private key, both in PEM.
+#[derive(Clone)]
+pub(crate) struct IdentitySources {
+    pub certificate: Source,
+    pub key: Source,
+}
+
 /// The certificates of both sides. They are reloaded separately, so that a mismatched key does not
 /// hold back a new CA.
-pub(crate) struct TlsSettings {
+pub(super) struct TlsSettings {
     verifier: Reloadable<Verifier>,
     identity: Option<Reloadable<Identity>>,
-    /// The last configuration, which has the sessions that can be resumed, and its verifier.
-    built: Mutex<Option<(Arc<ClientConfig>, Verifier)>>,
+    cached: Mutex<Option<CachedConfig>>,
+}
+
+/// The last configuration that was built. It is reused, because it has the TLS sessions that can be
+/// resumed.
+struct CachedConfig {
+    config: Arc<ClientConfig>,
+    /// The verifier inside `config`, which rustls does not expose.
+    verifier: Verifier,
+}
+
+impl CachedConfig {
+    /// Returns whether the configuration was built from these very parts. Reloading a changed file
+    /// creates a new `Arc`, so comparing the pointers is enough.
+    fn is_built_from(&self, verifier: &Verifier, identity: Option<&Identity>) -> bool {
+        let has_same_identity = match identity {
+            Some(identity) => Arc::ptr_eq(identity, &self.config.client_auth_cert_resolver),
+            None => true,
+        };
+        has_same_identity && Arc::ptr_eq(verifier, &self.verifier)
+    }
 }
 
 impl TlsSettings {
-    pub fn load(roots: Option<Source>, identity: Option<[Source; 2]>) -> Result<Self, AccessError> {
-        let verifier = match roots {
+    /// Reads the certificates for the first time. Without `roots`, any server is trusted.
+    pub fn load(
+        roots: Option<Source>,
+        identity: Option<IdentitySources>,
+    ) -> Result<Self, AccessError> {
+        let verifier: Reloadable<Verifier> = match roots {
             Some(roots) => Reloadable::load(vec![roots], parse_roots)?,
-            None => {
-                let any: Verifier = Arc::new(AnyServer);
-                Reloadable::Fixed(any)
-            }
+            None => Reloadable::Fixed(Arc::new(AnyServer)),
         };
-        let identity = identity.map(|sources| Reloadable::load(sources.into(), parse_identity));
-        let identity = identity.transpose()?;
-        Ok(Self { verifier, identity, built: Mutex::default() })
+        let identity = match identity {
+            Some(IdentitySources { certificate, key }) => {
+                Some(Reloadable::load(vec![certificate, key], parse_identity)?)
+            }
+            None => None,
+        };
+        Ok(Self { verifier, identity, cached: Mutex::default() })
     }
 
-    /// Returns the configuration for a new connection. It is built again after a file has changed,
-    /// because a resumed session would skip the new certificates.
+    /// Reads the files again, and returns the configuration for a new connection.
     pub fn current(&self) -> Arc<ClientConfig> {
         let verifier = self.verifier.current();
         let identity = self.identity.as_ref().map(Reloadable::current);
-        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((config, known)) = &*built
-            && Arc::ptr_eq(known, &verifier)
-            && identity.as_ref().is_none_or(|it| Arc::ptr_eq(it, &config.client_auth_cert_resolver))
+
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = &*cached
+            && cached.is_built_from(&verifier, identity.as_ref())
         {
-            return config.clone();
+            return cached.config.clone();
         }
 
+        // A changed file needs a new configuration, because a resumed session would skip the new
+        // certificates. `dangerous` is how rustls accepts any verifier, even its own.
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("ring supports the default versions")
@@ -63,11 +99,12 @@ impl TlsSettings {
             Some(identity) => builder.with_client_cert_resolver(identity),
             None => builder.with_no_client_auth(),
         });
-        *built = Some((config.clone(), verifier));
+        *cached = Some(CachedConfig { config: config.clone(), verifier });
         config
     }
 }
 
+/// Parses one file of CA certificates.
 fn parse_roots(files: &[Vec<u8>]) -> Result<Verifier, AccessError> {
     let mut store = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(&files[0]) {
@@ -76,12 +113,13 @@ fn parse_roots(files: &[Vec<u8>]) -> Result<Verifier, AccessError> {
     if store.is_empty() {
         return Err(bad_roots("the file has no certificate"));
     }
+
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build();
     Ok(verifier.map_err(bad_roots)?)
 }
 
-/// Parses a certificate chain and its key. Fails if they do not belong together.
+/// Parses two files: a certificate chain, and its key. Fails if they do not belong together.
 fn parse_identity(files: &[Vec<u8>]) -> Result<Identity, AccessError> {
     let chain = CertificateDer::pem_slice_iter(&files[0])
         .collect::<Result<Vec<_>, _>>()
@@ -100,8 +138,10 @@ fn bad_identity(reason: impl Into<BoxedError>) -> AccessError {
     AccessError::Identity(IoError::other(reason))
 }
 
-/// Verifies nothing. A signature by an unverified key would prove nothing, and checking it would
-/// reject the certificates that rustls cannot parse, such as those of X.509 version 1.
+/// A verifier that accepts any server.
+///
+/// It does not even check signatures. A signature by an unverified key would prove nothing, and
+/// checking it would reject the certificates that rustls cannot parse, such as X.509 version 1.
 #[derive(Debug)]
 struct AnyServer;
 
@@ -138,6 +178,8 @@ impl ServerCertVerifier for AnyServer {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         let mut schemes =
             ring::default_provider().signature_verification_algorithms.supported_schemes();
+
+        // ring cannot verify this scheme, but nothing is verified here.
         schemes.push(SignatureScheme::ECDSA_NISTP521_SHA512);
         schemes
     }

@@ -1,4 +1,18 @@
-//! Failover: which server a request tries next, and whether it may be retried.
+//! Failover: chooses the server of each attempt, and decides when a request is over.
+//!
+//! A request repeats three steps: [`Attempts::next`] picks a server and a timeout, the caller sends
+//! the request there, and [`Attempts::finish`] either ends the request or asks for another attempt.
+//!
+//! - A *round* tries each server once. From the second round on, a pause precedes each attempt.
+//! - A *share* is the part of the remaining time that one server gets, usually half.
+//! - A server is *silent* if it lets an attempt time out.
+//! - A *probe* is a `GET /livez`. It changes nothing, so a failed probe is never "unknown".
+//!
+//! For example, a join has 8 s and three servers. Server 1 is silent for its share of 4 s, and may
+//! have applied the join. A join is idempotent, so the client probes servers 2 and 3, and retries
+//! at the first that responds. If all retries fail, the outcome is unknown because of server 1.
+//!
+//! [`servers`] has the state that all requests share, and [`responsive`] skips silent servers.
 
 mod responsive;
 mod servers;
@@ -27,9 +41,55 @@ const SPLIT_MIN: Duration = Duration::from_millis(100);
 /// clusters. One round is not enough, because an endpoint may be a load balancer.
 const WRONG_CLUSTER_ROUNDS: usize = 3;
 
+/// The attempts of one request.
+///
+/// - The deadline never moves. Every timeout and pause is taken from [`left`](Self::left), so the
+///   request ends by its deadline however many servers fail.
+/// - An attempt that may have been applied is never forgotten. A later failure proves nothing about
+///   that attempt, so it must not turn "unknown" into "not applied" (protocol C3).
+#[derive(Debug)]
+pub(crate) struct Attempts<'s> {
+    servers: &'s Servers,
+    deadline: Instant,
+    resend: Resend,
+    rounds: Rounds,
+    /// The server at which the request began.
+    first: Position,
+    /// The server of the attempt that is under way, or of the next attempt.
+    current: Position,
+    backoff: Backoff,
+    /// The most important failure of each server, by its URL, in the order of the attempts.
+    failures: Vec<(String, Failure)>,
+    agreement: Agreement,
+    /// The latest server that has rejected the client (protocol H9).
+    rejected_at: Option<Position>,
+    /// True if an earlier request has failed after a timeout, so that this one probes first.
+    begins_with_probes: bool,
+    /// True if the next attempt follows a timeout.
+    needs_probes: bool,
+    /// True if any attempt of this request has timed out.
+    has_timed_out: bool,
+}
+
+/// The number of rounds that a request may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rounds {
+    One,
+    UntilDeadline,
+}
+
+/// A server to try, and the timeouts of that attempt.
+#[derive(Clone, Debug)]
+pub(crate) struct Attempt {
+    pub client: Arc<ServerClient>,
+    pub timeout: Duration,
+    /// The part of `timeout` that a new connection may take.
+    pub connect_timeout: Duration,
+}
+
 impl Servers {
-    /// Starts the attempts of one request. With `once`, no server is tried twice.
-    pub fn attempts(&self, timeout: Duration, resend: Resend, once: bool) -> Attempts<'_> {
+    /// Starts the attempts of one request, whose deadline is `timeout` from now.
+    pub fn attempts(&self, timeout: Duration, resend: Resend, rounds: Rounds) -> Attempts<'_> {
         let first = self.last_good();
         let begins_with_probes = self.needs_probes.load(Relaxed);
 
@@ -37,9 +97,9 @@ impl Servers {
             servers: self,
             deadline: Instant::now() + timeout,
             resend,
-            once,
+            rounds,
             first,
-            at: first,
+            current: first,
             backoff: Backoff::default(),
             failures: Vec::new(),
             agreement: Agreement::default(),
@@ -51,84 +111,64 @@ impl Servers {
     }
 }
 
-/// The attempts of one request.
-#[derive(Debug)]
-pub(crate) struct Attempts<'s> {
-    servers: &'s Servers,
-    deadline: Instant,
-    resend: Resend,
-    once: bool,
-    first: Position,
-    at: Position,
-    backoff: Backoff,
-    /// The most important failure of each server, in the order in which they were tried.
-    failures: Vec<(String, Failure)>,
-    agreement: Agreement,
-    /// The latest server that has rejected the client (protocol H9).
-    rejected_at: Option<Position>,
-    begins_with_probes: bool,
-    /// True if the next attempt follows a timeout.
-    needs_probes: bool,
-    has_timed_out: bool,
-}
-
-#[derive(Clone, Debug)]
-struct Failure {
-    /// The server may have applied the request.
-    may_be_applied: bool,
-    cause: Cause,
-}
-
-impl Failure {
-    fn of(error: CommandError) -> Self {
-        match error {
-            CommandError::NotApplied(cause) => Self { may_be_applied: false, cause },
-            CommandError::Unknown(cause) => Self { may_be_applied: true, cause },
-        }
-    }
-
-    fn rank(&self) -> (bool, u8) {
-        (self.may_be_applied, self.cause.rank())
-    }
-}
-
-/// A server to try, and the timeouts of that attempt.
-#[derive(Clone, Debug)]
-pub(crate) struct Attempt {
-    pub caller: Arc<ServerClient>,
-    pub timeout: Duration,
-    pub connect_timeout: Duration,
-}
-
+/// Before an attempt: choosing its server and its timeout.
 impl Attempts<'_> {
-    /// Returns the next attempt to make, or why the server cannot be asked.
+    /// Returns the next attempt to make. Fails if the server's name cannot be resolved, or if the
+    /// server fails a probe. The request itself has not been sent to that server then.
     pub async fn next(&mut self) -> Result<Attempt, Cause> {
         // A rejection becomes final only after every server was asked, so none may be skipped.
-        let is_confirming = self.agreement.is_pending();
-        if self.needs_probes && !is_confirming && !self.replaces_probe() {
+        let is_confirming_rejection = self.agreement.is_pending();
+        if self.needs_probes && !is_confirming_rejection && !self.replaces_probe() {
             self.skip_silent_servers().await;
         }
 
-        let limit = || if is_confirming { self.share().min(CONFIRM_TIMEOUT) } else { self.share() };
-        let caller = self.servers.caller(self.at, Instant::now() + limit()).await?;
+        let lookup_deadline = Instant::now() + self.preparation_timeout();
+        let client = self.servers.caller(self.current, lookup_deadline).await?;
 
-        // Probe first, because a frozen server still accepts connections and would leave the
-        // outcome unknown.
-        let is_doubtful = self.resend == Resend::IfNotApplied
-            && self.servers.count() > 1
-            && !caller.has_responded_recently();
-        if is_confirming || is_doubtful {
-            caller.get("/livez", limit()).await?;
+        // A frozen server still accepts connections, and would leave the outcome unknown. That is
+        // worth a probe if the request could not be retried then, or will probably be rejected.
+        let has_one_chance = self.resend == Resend::IfNotApplied;
+        let is_risky =
+            has_one_chance && self.servers.count() > 1 && !client.has_responded_recently();
+        if is_confirming_rejection || is_risky {
+            client.get("/livez", self.preparation_timeout()).await?;
         }
 
         // A request that cannot be retried gets all the remaining time once it is sent.
         let share = self.share();
-        let timeout = if self.resend == Resend::IfNotApplied { self.left() } else { share };
-        Ok(Attempt { caller, timeout, connect_timeout: share })
+        let timeout = if has_one_chance { self.left() } else { share };
+        Ok(Attempt { client, timeout, connect_timeout: share })
     }
 
-    /// Returns whether the next attempt is a keep-alive that gets only the head start of a probe.
-    /// A server may respond to probes and still be unable to renew a lease (protocol H10).
+    /// Returns the time until the request's deadline.
+    pub fn left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the time for one server, so that a silent server leaves time for the others
+    /// (protocol H10).
+    fn share(&self) -> Duration {
+        let left = self.left();
+        if self.servers.count() == 1 || left <= 2 * SPLIT_MIN {
+            left
+        } else if self.replaces_probe() {
+            PROBE_DELAY
+        } else if self.resend.is_hedged() {
+            left / 2
+        } else {
+            // This attempt is cancelled when its share is over, so the share has to be long enough
+            // for a distant server.
+            (2 * self.servers.command_time()).clamp(left / 2, left)
+        }
+    }
+
+    /// Returns the timeout of the host name lookup, or of the probe, that precedes an attempt.
+    fn preparation_timeout(&self) -> Duration {
+        if self.agreement.is_pending() { self.share().min(CONFIRM_TIMEOUT) } else { self.share() }
+    }
+
+    /// Returns whether the next attempt is a keep-alive that is sent in place of a probe. A server
+    /// may respond to probes and still be unable to renew a lease (protocol H10).
     fn replaces_probe(&self) -> bool {
         let is_slow_keep_alive = self.resend == Resend::Promptly && self.has_timed_out;
         let untried = self.servers.count().saturating_sub(self.backoff.attempts);
@@ -140,98 +180,84 @@ impl Attempts<'_> {
         // If all servers are slow, the first attempt needs most of the request's time.
         let is_first_attempt = self.failures.is_empty();
         let limit = if is_first_attempt { self.left() / 6 } else { self.left() / 2 };
-        self.at = self.servers.skip_silent(self.at, &mut self.backoff, limit).await;
+        self.current = self.servers.skip_silent(self.current, &mut self.backoff, limit).await;
 
-        // Other requests must not stop probing before they would begin at the responsive server.
+        // Move the client before clearing the flag. Otherwise another request could begin at the
+        // silent server without probes.
         if self.begins_with_probes {
-            self.prefer(self.at);
-            self.first = self.at;
+            self.prefer(self.current);
+            self.first = self.current;
             self.servers.needs_probes.store(false, Relaxed);
         }
     }
+}
 
-    /// Makes future requests start at a server, unless another request has moved the client.
-    pub fn prefer(&self, server: Position) {
-        self.servers.move_on(self.first, server, MoveReason::Failed);
-    }
-
-    /// Returns the server of the latest attempt.
-    pub fn server(&self) -> Position {
-        self.at
-    }
-
-    pub fn left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
-    }
-
-    /// Returns the time budget for one server, so that an unresponsive server leaves time for the
-    /// others. An attempt that will be cancelled gets enough time for a distant server.
-    fn share(&self) -> Duration {
-        let left = self.left();
-        if self.servers.count() == 1 || left <= 2 * SPLIT_MIN {
-            left
-        } else if self.replaces_probe() {
-            PROBE_DELAY
-        } else if self.resend.is_hedged() {
-            left / 2
-        } else {
-            (2 * self.servers.command_time()).clamp(left / 2, left)
-        }
-    }
-
-    /// Records the result of an attempt. Returns the result of the whole request, or `None` to try
-    /// again.
+/// After an attempt: retrying, or ending the request.
+impl Attempts<'_> {
+    /// Records the result of an attempt. Returns the result of the whole request, or `None` after
+    /// the backoff if the caller should make another attempt.
     pub async fn finish<T>(&mut self, result: Result<T, CommandError>) -> Option<Result<T, Error>> {
         let failure = match result {
             Ok(value) => {
-                self.prefer(self.at);
+                self.prefer(self.current);
                 return Some(Ok(value));
             }
-            Err(error) => Failure::of(error),
+            Err(error) => Failure::from(error),
         };
 
-        self.agreement.record(self.servers.describe(self.at), &failure.cause);
-        if failure.cause.is_local_rejection() {
-            self.rejected_at = Some(self.at);
-        }
-        let is_unanimous = self.agreement.unanimous(self.servers.describe_all()).is_some();
-        let may_resend = self.may_resend(&failure) && !is_unanimous;
+        let is_rejected_by_all = self.update_agreement(&failure.cause);
+        let may_resend = self.may_resend(&failure) && !is_rejected_by_all;
 
-        self.backoff.is_overloaded = self.resend != Resend::Promptly
-            && failure.cause == Cause::Server(FailureReason::Overloaded);
+        // The cause decides whether a long pause or probes precede the next attempt.
+        let is_overloaded = failure.cause == Cause::Server(FailureReason::Overloaded);
+        self.backoff.is_overloaded = is_overloaded && self.resend != Resend::Promptly;
         let is_silent = is_timeout(&failure.cause);
         self.needs_probes = is_silent;
         self.has_timed_out |= is_silent;
-        self.record(self.at, failure);
-        if may_resend && self.next_server().await {
+
+        self.record(self.current, failure);
+        if may_resend && self.advance_to_next_server().await {
             return None;
         }
 
-        // Requests that keep failing take turns at probing, because on a slow network a request may
-        // need all of its time.
+        // The request has failed, and the rest of this function helps the next request. Only every
+        // other request begins with probes, because a slow network may need all of its time.
         if self.has_timed_out && !self.begins_with_probes {
             self.servers.needs_probes.store(true, Relaxed);
         }
 
-        if is_unanimous && let Some(rejecting) = self.rejected_at {
+        if is_rejected_by_all && let Some(rejecting) = self.rejected_at {
             // A write that reaches a silent server first has an unknown outcome, so a caller that
             // retries would never learn that it is rejected.
             self.prefer(rejecting);
         } else if is_silent || self.left().is_zero() {
-            // Otherwise every request would spend most of its time at the same slow server.
-            let failed = if may_resend { self.first } else { self.at };
-            self.servers.move_on(failed, self.servers.after(failed), MoveReason::Failed);
+            // Without a move, every request would spend most of its time at the same slow server.
+            let slow = if may_resend { self.first } else { self.current };
+            self.servers.move_on(slow, self.servers.after(slow), MoveReason::Failed);
         }
         Some(Err(self.error()))
     }
 
+    /// Adds the current server's failure to the agreement. Returns true once every server was
+    /// asked, and all that responded have rejected the client (protocol H9).
+    fn update_agreement(&mut self, cause: &Cause) -> bool {
+        self.agreement.record(self.servers.describe(self.current), cause);
+        if cause.is_local_rejection() {
+            self.rejected_at = Some(self.current);
+        }
+        self.agreement.unanimous(self.servers.describe_all()).is_some()
+    }
+
+    /// Returns whether another attempt is both safe and useful after this failure.
     fn may_resend(&self, failure: &Failure) -> bool {
+        // This server does not let the client in, but another may be configured differently.
         if failure.cause.is_local_rejection() {
             return true;
         }
 
-        // All servers hold the same data, so the next one is full, too.
-        if failure.cause == Cause::Server(FailureReason::Full) || !is_temporary(&failure.cause) {
+        // All servers hold the same data, so if one is full, the next one is full, too.
+        let is_full = failure.cause == Cause::Server(FailureReason::Full);
+        if is_full || !is_temporary(&failure.cause) {
             return false;
         }
 
@@ -242,52 +268,99 @@ impl Attempts<'_> {
         }
     }
 
-    /// Records the failure of an attempt that was still under way when the next one began.
-    pub fn record_late(&mut self, at: Position, error: CommandError) {
-        self.record(at, Failure::of(error));
-    }
-
-    fn record(&mut self, at: Position, failure: Failure) {
-        let server = self.servers.describe(at);
-        // The last attempt is cut short by the deadline, and explains less than an earlier one.
-        let is_last = self.left().is_zero();
-        match self.failures.iter_mut().find(|(known, _)| *known == server) {
-            Some((_, known))
-                if known.rank() > failure.rank() || (is_last && known.rank() == failure.rank()) => {
-            }
-            Some((_, known)) => *known = failure,
-            None => self.failures.push((server, failure)),
-        }
-    }
-
-    /// Combines the failures. If any attempt may have been applied, the outcome is unknown
-    /// (protocol C3).
-    pub fn error(&self) -> Error {
-        let mut failures = self.failures.clone();
-        failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
-        let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
-        let causes = Causes::of_all(
-            failures.into_iter().map(|(server, failure)| (server, failure.cause)).collect(),
-        );
-        if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
-    }
-
-    /// Advances to the next server, with a backoff once all have been tried. Returns false if no
-    /// time or no server is left.
-    async fn next_server(&mut self) -> bool {
+    /// Waits for the backoff, and advances to the next server. Returns false if no time or no
+    /// server is left.
+    async fn advance_to_next_server(&mut self) -> bool {
         let count = self.servers.count();
         let pause = self.backoff.next(count, self.servers.env());
-        if (self.once && self.backoff.all_were_tried(count)) || pause >= self.left() {
+        let is_out_of_servers = self.rounds == Rounds::One && self.backoff.all_were_tried(count);
+        if is_out_of_servers || pause >= self.left() {
             return false;
         }
+
+        // Waiting does not help a client whose endpoints all belong to other clusters.
         let is_misdirected =
             self.failures.iter().all(|(_, failure)| failure.cause.is_wrong_cluster());
         if is_misdirected && self.backoff.attempts >= WRONG_CLUSTER_ROUNDS * count {
             return false;
         }
+
         sleep(pause).await;
-        self.at = self.servers.after(self.at);
+        self.current = self.servers.after(self.current);
         true
+    }
+
+    /// Returns the server of the latest attempt.
+    pub fn server(&self) -> Position {
+        self.current
+    }
+
+    /// Makes future requests start at a server, unless another request has moved the client.
+    pub fn prefer(&self, server: Position) {
+        self.servers.move_on(self.first, server, MoveReason::Failed);
+    }
+
+    /// Records the failure of a hedged attempt that was still under way when the next one began.
+    pub fn record_late(&mut self, at: Position, error: CommandError) {
+        self.record(at, Failure::from(error));
+    }
+
+    /// Keeps a failure, unless its server already has a more important one.
+    fn record(&mut self, at: Position, failure: Failure) {
+        let server = self.servers.describe(at);
+        let is_past_deadline = self.left().is_zero();
+        let Some((_, kept)) = self.failures.iter_mut().find(|(known, _)| *known == server) else {
+            self.failures.push((server, failure));
+            return;
+        };
+
+        // Of two equally important failures the later one is kept, unless the deadline has cut its
+        // attempt short. Such an attempt explains less than the earlier one.
+        let is_tie = failure.rank() == kept.rank();
+        if failure.rank() > kept.rank() || (is_tie && !is_past_deadline) {
+            debug_assert!(
+                failure.may_be_applied || !kept.may_be_applied,
+                "forgot an attempt at {server} that may have been applied"
+            );
+            *kept = failure;
+        }
+    }
+
+    /// Combines the failures into the error of the request. At least one attempt must have failed.
+    pub fn error(&self) -> Error {
+        let mut failures = self.failures.clone();
+        failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
+
+        // One attempt that may have been applied makes the whole request unknown (protocol C3).
+        let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
+        let by_server = failures.into_iter().map(|(server, failure)| (server, failure.cause));
+        let causes = Causes::of_all(by_server.collect());
+        if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
+    }
+}
+
+/// A failed attempt.
+#[derive(Clone, Debug)]
+struct Failure {
+    /// True if the outcome of the attempt is unknown.
+    may_be_applied: bool,
+    cause: Cause,
+}
+
+impl Failure {
+    /// Returns a key that is greater for a more important failure. An unknown outcome outranks
+    /// every failure that was not applied, whatever their causes are.
+    fn rank(&self) -> (bool, u8) {
+        (self.may_be_applied, self.cause.rank())
+    }
+}
+
+impl From<CommandError> for Failure {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::NotApplied(cause) => Self { may_be_applied: false, cause },
+            CommandError::Unknown(cause) => Self { may_be_applied: true, cause },
+        }
     }
 }
 

@@ -1,12 +1,15 @@
-//! Finds a responsive server after a timeout, so that silent servers do not add up (protocol H10).
+//! Finds a responsive server after a timeout (protocol H10).
+//!
+//! Servers often go silent together, for example when their zone fails. A request that waited for
+//! each of them in turn would have no time left for a working server. After one timeout, the client
+//! therefore probes the untried servers concurrently, and skips to the first that responds.
 
-use std::iter::successors;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Position, Servers};
+use super::servers::{Position, Servers};
 use crate::transport::backoff::Backoff;
 
 /// The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305). It keeps the
@@ -25,26 +28,29 @@ impl Servers {
         backoff: &mut Backoff,
         limit: Duration,
     ) -> Position {
-        // In a new round, the last server is the one that has just timed out.
-        let count = self.count() - (backoff.attempts % self.count()).max(1);
+        // The probes cover the rest of the round. In a new round, they leave out only the last
+        // server, which is the one that has just timed out.
+        let tried_in_round = backoff.attempts % self.count();
+        let candidates = self.count() - tried_in_round.max(1);
 
         // Without a choice, a probe would only take time away from the request.
-        if count < 2 {
+        if candidates < 2 {
             return next;
         }
 
         let deadline = Instant::now() + PROBE_TIMEOUT.min(limit);
-        let candidates = successors(Some(next), |at| Some(self.following(*at))).take(count);
         let mut probes = FuturesUnordered::new();
-        for (index, at) in candidates.enumerate() {
+        let mut at = next;
+        for skipped in 0..candidates {
             probes.push(async move {
-                sleep(PROBE_DELAY * index as u32).await;
-                self.responds(at, deadline).await.then_some((index, at))
+                sleep(PROBE_DELAY * skipped as u32).await;
+                if self.responds(at, deadline).await { Some((at, skipped)) } else { None }
             });
+            at = self.following(at);
         }
 
         while let Ok(Some(result)) = timeout_at(deadline, probes.next()).await {
-            if let Some((skipped, responsive)) = result {
+            if let Some((responsive, skipped)) = result {
                 backoff.attempts += skipped;
                 return responsive;
             }
@@ -53,9 +59,9 @@ impl Servers {
     }
 
     async fn responds(&self, at: Position, deadline: Instant) -> bool {
-        let Ok(caller) = self.caller(at, deadline).await else { return false };
+        let Ok(client) = self.caller(at, deadline).await else { return false };
 
         // Any status counts, because a proxy may not forward this path.
-        caller.get("/livez", deadline.saturating_duration_since(Instant::now())).await.is_ok()
+        client.get("/livez", deadline.saturating_duration_since(Instant::now())).await.is_ok()
     }
 }

@@ -1,11 +1,17 @@
-//! The servers of a client.
+//! The servers of a client, and what its requests have learned about them.
+//!
+//! The application configures *endpoints*, which are URLs. Each address of an endpoint's host name
+//! counts as one *server*. The servers form a ring: the addresses of the first endpoint, then those
+//! of the second, and so on. A request begins at the server that worked last, and follows the ring.
+//!
+//! The clones of a client share one [`Servers`], so that a failover helps all later requests.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -25,41 +31,48 @@ const REVOCATIONS_MAX: usize = 16;
 /// Maximum number of releases that are in flight to one server. Each needs a connection.
 const RELEASES_MAX: usize = 64;
 
-/// The servers of one cluster, and which of them the client uses. Each address of an endpoint's
-/// name is a server.
+/// The servers of one cluster, and which of them the client uses.
+///
+/// No lock is held while an event is reported, because the application's handler may use the
+/// client.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    endpoints: Vec<NamedServers>,
+    /// The endpoints in the order in which they are tried. There is at least one.
+    endpoints: Vec<EndpointServers>,
     /// The seed of the order of a host name's addresses. `None` keeps the resolver's order.
     address_seed: Option<u64>,
+    /// The server that the next request tries first.
     last_good: Mutex<Position>,
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
     /// True if a request has failed after a timeout, so that the next one has to begin with probes.
     pub(super) needs_probes: AtomicBool,
-    /// When a request last waited for a search for a sure server.
+    /// The time at which a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
     without_majority: Mutex<Vec<Position>>,
     /// False while lists are unsure, so that a polling client logs only one warning.
     pub was_list_sure: AtomicBool,
-    /// The turns of the revocations in the background, which must not flood a failed cluster.
+    /// The limit on revocations in the background, which must not flood a failed cluster.
     pub revocations: Semaphore,
-    /// The turns of releases. Each server has its own, so that one that hangs delays no other.
+    /// The limit on releases for each server, so that a server that hangs delays no other.
     releases: Mutex<BTreeMap<Position, Arc<Semaphore>>>,
     events: EventHandler,
 }
 
 /// The servers behind one endpoint.
 #[derive(Debug)]
-struct NamedServers {
+struct EndpointServers {
+    /// A client of the endpoint's host name, which connects to any of its addresses.
     named: ServerClient,
     /// A client of each address that has been used, with its connections.
     by_address: Mutex<BTreeMap<SocketAddr, Arc<ServerClient>>>,
 }
 
-/// The index of a server. When a host name's addresses change, the index may refer to a different
-/// server. This is harmless, because the order is only an optimisation.
+/// A place in the ring of servers: the index of an endpoint, and of one of its addresses.
+///
+/// When a host name's addresses change, a position may refer to a different server. This is
+/// harmless, because the order is only an optimisation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub(super) endpoint: usize,
@@ -67,10 +80,11 @@ pub(crate) struct Position {
 }
 
 impl Servers {
-    pub fn new(callers: Vec<ServerClient>, events: EventHandler) -> Self {
-        assert!(!callers.is_empty(), "a client without a server");
-        let endpoints =
-            callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
+    pub fn new(clients: Vec<ServerClient>, events: EventHandler) -> Self {
+        assert!(!clients.is_empty(), "a client without a server");
+        let endpoints = clients
+            .into_iter()
+            .map(|named| EndpointServers { named, by_address: Mutex::default() });
         Self {
             endpoints: endpoints.collect(),
             address_seed: None,
@@ -93,26 +107,14 @@ impl Servers {
         self.endpoints.sort_by_cached_key(|endpoint| endpoint.named.env().random());
     }
 
-    /// Returns the one of a host name's addresses that a position refers to.
-    pub(super) fn address(&self, addresses: &[SocketAddr], at: Position) -> SocketAddr {
-        let index = at.address % addresses.len();
-        let Some(seed) = self.address_seed else { return addresses[index] };
-        let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        let mut shuffled = addresses.to_vec();
-        // The resolver has put the address family first that this machine can reach best.
-        let is_other_family = |address: &SocketAddr| address.is_ipv4() != addresses[0].is_ipv4();
-        shuffled.sort_by_key(|it| (is_other_family(it), hasher.hash_one((seed, it))));
-        shuffled[index]
-    }
-
     /// Returns the same servers for another access token, beginning with the one that is in use.
     pub fn with_access_token(&self, token: &AccessToken) -> Self {
-        let callers = self.endpoints().map(|caller| caller.with_access_token(token)).collect();
+        let clients = self.endpoints().map(|client| client.with_access_token(token)).collect();
         Self {
             address_seed: self.address_seed,
             last_good: Mutex::new(self.last_good()),
             command_time: Mutex::new(self.command_time()),
-            ..Self::new(callers, self.events.clone())
+            ..Self::new(clients, self.events.clone())
         }
     }
 
@@ -123,42 +125,29 @@ impl Servers {
     pub fn events(&self) -> &EventHandler {
         &self.events
     }
+}
 
-    /// Waits until a release may be sent to a server, so that thousands of members that leave
-    /// together do not exhaust its connections. Leaves half of the time for the request itself.
-    pub async fn release_turn(
-        &self,
-        at: Position,
-        deadline: Instant,
-    ) -> Result<OwnedSemaphorePermit, Cause> {
-        let turns = {
-            let mut releases = self.releases.lock().unwrap_or_else(PoisonError::into_inner);
-            releases.entry(at).or_insert_with(|| Arc::new(Semaphore::new(RELEASES_MAX))).clone()
-        };
-        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        let turn = timeout_at(halfway, turns.acquire_owned()).await.map_err(|_| Cause::TimedOut)?;
-        Ok(turn.expect("the semaphore is never closed"))
-    }
-
-    /// Returns a client of each endpoint, in the configured order.
+/// The ring of servers.
+impl Servers {
+    /// Returns a client of each endpoint, in the order in which they are tried.
     pub fn endpoints(&self) -> impl Iterator<Item = &ServerClient> {
         self.endpoints.iter().map(|endpoint| &endpoint.named)
     }
 
     /// Returns all servers, based on the addresses resolved so far.
     pub fn all(&self) -> Vec<Position> {
-        let counts =
-            self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).enumerate();
-        counts
-            .flat_map(|(endpoint, count)| {
-                (0..count).map(move |address| Position { endpoint, address })
-            })
-            .collect()
+        let mut all = Vec::new();
+        for (endpoint, client) in self.endpoints().enumerate() {
+            for address in 0..client.host().address_count() {
+                all.push(Position { endpoint, address });
+            }
+        }
+        all
     }
 
     /// Returns the number of servers, based on the addresses resolved so far.
     pub fn count(&self) -> usize {
-        self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).sum()
+        self.endpoints().map(|client| client.host().address_count()).sum()
     }
 
     /// Returns a client of the server at a position. Fails if its host name is not resolved by the
@@ -168,15 +157,36 @@ impl Servers {
         at: Position,
         deadline: Instant,
     ) -> Result<Arc<ServerClient>, Cause> {
-        let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
-        let found = timeout_at(deadline, named.host().addresses()).await;
-        let found =
-            found.unwrap_or_else(|_| Err(io::Error::other("the host name lookup timed out")));
-        let addresses = found.map_err(|error| Cause::Unreachable(error.into()))?;
+        let EndpointServers { named, by_address } = &self.endpoints[at.endpoint];
+        let lookup = match timeout_at(deadline, named.host().addresses()).await {
+            Ok(lookup) => lookup,
+            Err(_) => Err(io::Error::other("the host name lookup timed out")),
+        };
+        let addresses = lookup.map_err(|error| Cause::Unreachable(error.into()))?;
         let address = self.address(&addresses, at);
-        let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        callers.retain(|known, _| addresses.contains(known));
-        Ok(callers.entry(address).or_insert_with(|| Arc::new(named.at_address(address))).clone())
+
+        // Forget the clients of the addresses that the host name no longer has.
+        let mut clients = lock(by_address);
+        clients.retain(|known, _| addresses.contains(known));
+        let client = clients.entry(address).or_insert_with(|| Arc::new(named.at_address(address)));
+        Ok(client.clone())
+    }
+
+    /// Picks the address that a position refers to, among the addresses of its host name.
+    pub(super) fn address(&self, addresses: &[SocketAddr], at: Position) -> SocketAddr {
+        // The host name may have lost addresses since the position was chosen.
+        let index = at.address % addresses.len();
+        let Some(seed) = self.address_seed else { return addresses[index] };
+
+        // Sorting by a seeded hash gives a random order that is the same on every call. The address
+        // family that the resolver has put first stays first, because this machine reaches it best.
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        let mut shuffled = addresses.to_vec();
+        shuffled.sort_by_key(|address| {
+            let is_other_family = address.is_ipv4() != addresses[0].is_ipv4();
+            (is_other_family, hasher.hash_one((seed, address)))
+        });
+        shuffled[index]
     }
 
     /// Returns the URL of a server for messages, with its address if the name has several.
@@ -192,52 +202,56 @@ impl Servers {
         self.all().into_iter().map(|at| self.describe(at))
     }
 
-    /// Returns the server to ask after this one has failed.
+    /// Returns the server to ask after this one has failed. Also has the host name of the failed
+    /// server looked up again, because the server may have moved.
     pub fn after(&self, failed: Position) -> Position {
         self.endpoints[failed.endpoint].named.host().refresh_after_failure();
         self.following(failed)
     }
 
+    /// Returns the next server in the ring.
     pub(super) fn following(&self, at: Position) -> Position {
         let host = self.endpoints[at.endpoint].named.host();
-        match at.address + 1 {
-            address if address < host.address_count() => Position { address, ..at },
-            _ => Position { endpoint: (at.endpoint + 1) % self.endpoints.len(), address: 0 },
+        if at.address + 1 < host.address_count() {
+            Position { endpoint: at.endpoint, address: at.address + 1 }
+        } else {
+            Position { endpoint: (at.endpoint + 1) % self.endpoints.len(), address: 0 }
         }
     }
+}
 
-    /// Returns the server that the next request tries first.
+/// The state that one request leaves for the others.
+impl Servers {
     pub fn last_good(&self) -> Position {
-        *self.last_good.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.last_good)
     }
 
     pub(super) fn command_time(&self) -> Duration {
-        *self.command_time.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.command_time)
     }
 
     pub fn note_command_time(&self, time: Duration) {
-        *self.command_time.lock().unwrap_or_else(PoisonError::into_inner) = time;
+        *lock(&self.command_time) = time;
     }
 
     /// Makes future requests start at `to`, unless the client has already left `from`. The
     /// condition prevents a late response from undoing a newer failover.
     pub fn move_on(&self, from: Position, to: Position, reason: MoveReason) {
-        let mut last_good = self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
-        if *last_good == from && from != to {
-            *last_good = to;
-            drop(last_good);
-            self.without_majority.lock().unwrap_or_else(PoisonError::into_inner).clear();
-            self.events.report(ClientEvent::Moved {
-                from: self.describe(from),
-                to: self.describe(to),
-                reason,
-            });
+        let mut last_good = lock(&self.last_good);
+        if *last_good != from || from == to {
+            return;
         }
+        *last_good = to;
+        drop(last_good);
+
+        lock(&self.without_majority).clear();
+        let event = ClientEvent::Moved { from: self.describe(from), to: self.describe(to), reason };
+        self.events.report(event);
     }
 
     /// Reports, once, that the client is staying with a server that cannot reach a majority.
     pub fn report_no_majority(&self, at: Position) {
-        let mut reported = self.without_majority.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = lock(&self.without_majority);
         if !reported.contains(&at) {
             reported.push(at);
             drop(reported);
@@ -248,20 +262,40 @@ impl Servers {
     /// Records that a server reaches a majority, so that the next loss of the majority is reported
     /// again.
     pub fn note_majority(&self, at: Position) {
-        self.without_majority
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|reported| *reported != at);
+        lock(&self.without_majority).retain(|reported| *reported != at);
     }
 
-    /// Returns whether a request may wait for a search for a sure server. This is rate-limited,
-    /// because other servers may hang.
+    /// Returns whether a request may wait for a search for a sure server, and if so, counts that
+    /// wait. At most one request waits in each [`SEARCH_PAUSE`], because other servers may hang.
     pub fn may_delay_request(&self) -> bool {
-        let mut last_delay = self.last_delay.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_delay = lock(&self.last_delay);
         let is_due = last_delay.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
         if is_due {
             *last_delay = Some(Instant::now());
         }
         is_due
     }
+
+    /// Waits until a release may be sent to a server, so that thousands of members that leave
+    /// together do not exhaust its connections. Leaves half of the time for the request itself.
+    /// Dropping the permit lets the next release through.
+    pub async fn release_turn(
+        &self,
+        at: Position,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, Cause> {
+        let turns = {
+            let mut releases = lock(&self.releases);
+            releases.entry(at).or_insert_with(|| Arc::new(Semaphore::new(RELEASES_MAX))).clone()
+        };
+
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let turn = timeout_at(halfway, turns.acquire_owned()).await.map_err(|_| Cause::TimedOut)?;
+        Ok(turn.expect("the semaphore is never closed"))
+    }
+}
+
+/// Locks a mutex, even if another thread has panicked while it held the lock.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

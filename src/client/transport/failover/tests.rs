@@ -6,6 +6,7 @@ use quorate_api::Code;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use super::Rounds::{One, UntilDeadline};
 use super::*;
 use crate::error::IoError;
 use crate::event::EventHandler;
@@ -45,12 +46,17 @@ fn kind(result: Option<Result<(), Error>>) -> Option<&'static str> {
 async fn a_request_with_an_unknown_outcome_is_retried_only_if_it_is_idempotent() {
     let servers = servers(3);
     assert_eq!(
-        kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(unknown()).await),
+        kind(servers.attempts(LONG, Resend::IfNotApplied, UntilDeadline).finish(unknown()).await),
         Some("unknown")
     );
-    assert_eq!(kind(servers.attempts(LONG, Resend::Always, false).finish(unknown()).await), None);
     assert_eq!(
-        kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(not_applied()).await),
+        kind(servers.attempts(LONG, Resend::Always, UntilDeadline).finish(unknown()).await),
+        None
+    );
+    assert_eq!(
+        kind(
+            servers.attempts(LONG, Resend::IfNotApplied, UntilDeadline).finish(not_applied()).await
+        ),
         None
     );
 }
@@ -58,7 +64,7 @@ async fn a_request_with_an_unknown_outcome_is_retried_only_if_it_is_idempotent()
 #[tokio::test]
 async fn one_unknown_attempt_makes_the_result_unknown_despite_later_failures() {
     let servers = servers(2);
-    let mut attempts = servers.attempts(Duration::from_millis(200), Resend::Always, false);
+    let mut attempts = servers.attempts(Duration::from_millis(200), Resend::Always, UntilDeadline);
     assert_eq!(attempts.finish::<()>(unknown()).await, None);
     let result = loop {
         if let Some(result) = attempts.finish::<()>(not_applied()).await {
@@ -76,7 +82,7 @@ async fn one_unknown_attempt_makes_the_result_unknown_despite_later_failures() {
 #[tokio::test]
 async fn a_rejection_ends_a_change_of_the_cluster_but_does_not_hide_an_unknown_attempt() {
     let servers = servers(3);
-    let mut attempts = servers.attempts(LONG, Resend::UntilRejected, false);
+    let mut attempts = servers.attempts(LONG, Resend::UntilRejected, UntilDeadline);
     assert_eq!(attempts.finish::<()>(not_applied()).await, None);
     let Some(Err(Error::NotApplied(causes))) =
         attempts.finish::<()>(rejected(Code::NodeBehind)).await
@@ -84,7 +90,7 @@ async fn a_rejection_ends_a_change_of_the_cluster_but_does_not_hide_an_unknown_a
         panic!("a rejection ends the call")
     };
     assert!(matches!(causes.first(), Cause::Rejected { .. }));
-    let mut attempts = servers.attempts(LONG, Resend::UntilRejected, false);
+    let mut attempts = servers.attempts(LONG, Resend::UntilRejected, UntilDeadline);
     assert_eq!(attempts.finish::<()>(unknown()).await, None);
     assert_eq!(kind(attempts.finish(rejected(Code::ChangeUnderWay)).await), Some("unknown"));
 }
@@ -92,7 +98,7 @@ async fn a_rejection_ends_a_change_of_the_cluster_but_does_not_hide_an_unknown_a
 #[tokio::test]
 async fn each_server_has_its_own_cause_and_the_most_important_comes_first() {
     let servers = servers(3);
-    let mut attempts = servers.attempts(LONG, Resend::Always, true);
+    let mut attempts = servers.attempts(LONG, Resend::Always, One);
     let rejected = || Cause::Unreachable(IoError::other("refused"));
     let causes = [rejected(), Cause::Server(FailureReason::NoQuorum), rejected()];
     let mut result = None;
@@ -117,8 +123,10 @@ async fn each_server_has_its_own_cause_and_the_most_important_comes_first() {
 #[tokio::test]
 async fn a_request_that_every_server_would_reject_is_sent_once() {
     let servers = servers(3);
-    let result =
-        servers.attempts(LONG, Resend::Always, false).finish(rejected(Code::TooLarge)).await;
+    let result = servers
+        .attempts(LONG, Resend::Always, UntilDeadline)
+        .finish(rejected(Code::TooLarge))
+        .await;
     assert_eq!(kind(result), Some("not applied"));
 }
 
@@ -128,7 +136,7 @@ async fn a_rejection_of_the_client_is_final_only_if_all_responding_servers_agree
     let down = || Err(CommandError::NotApplied(Cause::Unreachable(IoError::other("refused"))));
     for code in [Code::Unauthorized, Code::Forbidden, Code::UnknownHost] {
         for resend in [Resend::IfNotApplied, Resend::Always, Resend::UntilRejected] {
-            let mut attempts = servers.attempts(LONG, resend, false);
+            let mut attempts = servers.attempts(LONG, resend, UntilDeadline);
             // A failure before the first rejection does not count.
             for failure in [down(), rejected(code), down()] {
                 assert_eq!(attempts.finish::<()>(failure).await, None);
@@ -138,14 +146,14 @@ async fn a_rejection_of_the_client_is_final_only_if_all_responding_servers_agree
         }
 
         // A server without a leader has accepted the client, so waiting may help.
-        let mut attempts = servers.attempts(LONG, Resend::Always, true);
+        let mut attempts = servers.attempts(LONG, Resend::Always, One);
         for failure in [rejected(code), not_applied()] {
             assert_eq!(attempts.finish::<()>(failure).await, None);
         }
         let error = attempts.finish::<()>(rejected(code)).await.unwrap().unwrap_err();
         assert!(error.is_transient(), "{error}");
 
-        let mut attempts = servers.attempts(LONG, Resend::Always, false);
+        let mut attempts = servers.attempts(LONG, Resend::Always, UntilDeadline);
         for failure in [rejected(code), unknown()] {
             assert_eq!(attempts.finish::<()>(failure).await, None);
         }
@@ -156,7 +164,7 @@ async fn a_rejection_of_the_client_is_final_only_if_all_responding_servers_agree
 #[tokio::test]
 async fn the_server_that_responded_is_tried_first_the_next_time() {
     let servers = servers(3);
-    let mut attempts = servers.attempts(LONG, Resend::Always, false);
+    let mut attempts = servers.attempts(LONG, Resend::Always, UntilDeadline);
     assert_eq!(attempts.finish::<()>(not_applied()).await, None);
     assert_eq!(attempts.finish(Ok(())).await, Some(Ok(())));
     assert_eq!(servers.last_good().endpoint, 1);
@@ -165,7 +173,7 @@ async fn the_server_that_responded_is_tried_first_the_next_time() {
 #[tokio::test]
 async fn a_late_response_does_not_undo_a_failover() {
     let servers = servers(3);
-    let mut attempts = servers.attempts(LONG, Resend::Always, false);
+    let mut attempts = servers.attempts(LONG, Resend::Always, UntilDeadline);
     servers.move_on(servers.all()[0], servers.all()[2], MoveReason::Unsure);
     assert_eq!(attempts.finish(Ok(())).await, Some(Ok(())));
     assert_eq!(servers.last_good().endpoint, 2);
@@ -176,7 +184,7 @@ async fn after_a_timeout_the_next_request_starts_at_another_server() {
     let servers = servers(3);
     let silent = Err(CommandError::Unknown(Cause::TimedOut));
     assert_eq!(
-        kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(silent).await),
+        kind(servers.attempts(LONG, Resend::IfNotApplied, UntilDeadline).finish(silent).await),
         Some("unknown")
     );
     assert_eq!(servers.last_good().endpoint, 1);
@@ -185,7 +193,7 @@ async fn after_a_timeout_the_next_request_starts_at_another_server() {
 #[tokio::test]
 async fn a_request_without_retries_fails_after_the_last_server() {
     let servers = servers(3);
-    let mut attempts = servers.attempts(LONG, Resend::Always, true);
+    let mut attempts = servers.attempts(LONG, Resend::Always, One);
     assert_eq!(attempts.finish::<()>(not_applied()).await, None);
     assert_eq!(attempts.finish::<()>(not_applied()).await, None);
     assert_eq!(kind(attempts.finish(not_applied()).await), Some("not applied"));
@@ -195,9 +203,12 @@ async fn a_request_without_retries_fails_after_the_last_server() {
 async fn a_silent_server_does_not_use_up_the_time_of_the_others() {
     let all = Duration::from_secs(60);
     let half = Duration::from_secs(30);
-    let attempt = servers(3).attempts(all, Resend::Always, false).next().await.unwrap();
+    let attempt = servers(3).attempts(all, Resend::Always, UntilDeadline).next().await.unwrap();
     assert!(attempt.timeout <= half && attempt.connect_timeout <= half);
-    assert!(servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half);
+    assert!(
+        servers(1).attempts(all, Resend::Always, UntilDeadline).next().await.unwrap().timeout
+            > half
+    );
 
     // A non-idempotent request gets all the time, but only at a server that responds to the
     // probe.
@@ -215,11 +226,11 @@ async fn a_silent_server_does_not_use_up_the_time_of_the_others() {
             .await
             .unwrap();
     };
-    let mut attempts = several.attempts(all, Resend::IfNotApplied, false);
+    let mut attempts = several.attempts(all, Resend::IfNotApplied, UntilDeadline);
     let attempt = tokio::join!(attempts.next(), response).0.unwrap();
     assert!(attempt.timeout > half && attempt.connect_timeout <= half);
     several.move_on(several.last_good(), several.after(several.last_good()), MoveReason::Failed);
-    assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
+    assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, UntilDeadline).next().await.is_err());
 }
 
 /// Returns servers of which only the last one responds, once. The listeners keep the others silent.
@@ -249,7 +260,7 @@ async fn after_a_timeout_a_retry_skips_the_other_silent_servers() {
 
     for (timeout, outcome) in [(no_response, "unknown"), (no_connection, "not applied")] {
         let (servers, _silent) = silent_servers_and_one_more(3).await;
-        let mut attempts = servers.attempts(LONG, Resend::Always, true);
+        let mut attempts = servers.attempts(LONG, Resend::Always, One);
         assert_eq!(attempts.finish::<()>(Err(timeout)).await, None);
         attempts.next().await.unwrap();
         assert_eq!(attempts.server().endpoint, 3);
@@ -263,10 +274,10 @@ async fn after_a_timeout_a_retry_skips_the_other_silent_servers() {
 async fn after_a_timeout_the_next_request_skips_the_other_silent_servers() {
     let (servers, _silent) = silent_servers_and_one_more(3).await;
     let timeout = || Err(CommandError::Unknown(Cause::TimedOut));
-    let mut attempts = servers.attempts(LONG, Resend::IfNotApplied, false);
+    let mut attempts = servers.attempts(LONG, Resend::IfNotApplied, UntilDeadline);
     assert_eq!(kind(attempts.finish(timeout()).await), Some("unknown"));
 
-    let mut attempts = servers.attempts(LONG, Resend::Always, true);
+    let mut attempts = servers.attempts(LONG, Resend::Always, One);
     attempts.next().await.unwrap();
     assert_eq!((attempts.server().endpoint, servers.last_good().endpoint), (3, 3));
 }
@@ -275,7 +286,7 @@ async fn after_a_timeout_the_next_request_skips_the_other_silent_servers() {
 async fn requests_that_keep_timing_out_take_turns_at_probing() {
     let servers = servers(2);
     for is_expected in [false, true, false, true] {
-        let mut attempts = servers.attempts(LONG, Resend::Always, true);
+        let mut attempts = servers.attempts(LONG, Resend::Always, One);
         assert_eq!(attempts.begins_with_probes, is_expected);
 
         for expected in [None, Some("unknown")] {
@@ -292,7 +303,7 @@ async fn overloaded_servers_get_the_longest_backoff_except_from_keep_alives() {
     for (resend, pauses) in
         [(Resend::Always, PAUSE_MAX / 2..=PAUSE_MAX), (Resend::Promptly, PAUSE_MIN / 2..=PAUSE_MIN)]
     {
-        let mut attempts = servers.attempts(LONG, resend, false);
+        let mut attempts = servers.attempts(LONG, resend, UntilDeadline);
         let overloaded = CommandError::NotApplied(Cause::Server(FailureReason::Overloaded));
         assert_eq!(attempts.finish::<()>(Err(overloaded)).await, None);
         assert_ne!(attempts.server(), attempts.first);
