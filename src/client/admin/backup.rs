@@ -1,5 +1,9 @@
-//! Backups of the `cp` table.
+//! Downloads a backup of the `cp` table.
+//!
+//! The client fails over only until a server begins to send the backup. The download itself has no
+//! deadline, because the table may be large, but it fails if the server falls silent.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +13,10 @@ use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::error::{Cause, Error};
-use crate::transport::call::Resend;
+use crate::transport::call::{NO_BODY, Resend};
 use crate::transport::connection::{ResponseStart, StreamBody};
+use crate::transport::options::CallOptions;
+use crate::transport::server_client::ServerClient;
 use crate::transport::{request, response};
 use crate::watches::stream::SILENCE_MAX;
 
@@ -35,19 +41,25 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn backup(&self) -> Result<Download, Error> {
-        self.ask_servers(Resend::Always, |caller, options| async move {
-            // Probe first, so that a frozen server does not use up the long timeout meant for a
-            // large table.
-            caller.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
-            let prepared =
-                request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
-            match caller.stream(prepared, options.timeout).await? {
-                ResponseStart::Stream(body) => Ok(Download { body }),
-                ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),
-            }
-        })
-        .await
-        .map(|(download, _)| download)
+        let (download, _) = self.ask_servers(Resend::Always, start_download).await?;
+        Ok(download)
+    }
+}
+
+/// Asks one server for a backup, and waits until it begins to send the backup.
+async fn start_download(
+    server: Arc<ServerClient>,
+    options: CallOptions,
+) -> Result<Download, Cause> {
+    // Probe first, so that a frozen server does not use up the long timeout meant for a large
+    // table.
+    server.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
+
+    let path = "/v1/cluster/backup?";
+    let prepared = request::plain(Method::GET, path, NO_BODY.as_ref(), options.timeout);
+    match server.stream(prepared, options.timeout).await? {
+        ResponseStart::Stream(body) => Ok(Download { body }),
+        ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),
     }
 }
 

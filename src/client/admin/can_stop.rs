@@ -1,5 +1,16 @@
 //! Decides whether a server may be stopped (protocol T14).
 //!
+//! A cluster can look healthy and still not survive a stop, because it lives on its open
+//! connections, and does not use its disks while it is idle. The check therefore tests what a
+//! failover needs. The *candidates* are the server in question, or all voters if none was named.
+//!
+//! 1. Each candidate reports its `ap` revision, which stands for the writes that a stop could lose.
+//! 2. Each remaining voter shows that it is ready, has those writes, and can store a `cp` write.
+//! 3. Voters that cannot connect to each other are left out. The rest must be a quorum.
+//!
+//! Some problems are *objections*, which forbid the stop even if a quorum remains: a running
+//! candidate cannot be asked, could not start again, or alone accepts certain access tokens.
+//!
 //! Every server is asked afresh. One server's view of its peers is a second or two old, and a
 //! script may have stopped the previous machine more recently than that.
 
@@ -13,8 +24,8 @@ use quorate_api::{
 };
 use serde::Serialize;
 
-use super::relay::MemberRoute;
-use super::survey::ServerReport;
+use super::relay::{MemberRoute, ReachedMember, reach_member};
+use super::survey::SurveyedServer;
 use crate::client::Client;
 use crate::error::{Cause, Causes, Error, IoError};
 use crate::transport::call::Call;
@@ -23,6 +34,7 @@ use crate::transport::server_client::ServerClient;
 
 /// The shortest timeout for the checks of one server, whose self-check may take 4 s.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(6);
+/// The timeout of the probe that checks whether a member without a route is still running.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The advice for a server that may be running, but has not responded to this client.
 const ASK_DIRECTLY: &str = "see its log, and add its URL to --endpoints if it is not there";
@@ -45,20 +57,6 @@ pub struct StopVerdict {
     pub notes: Vec<String>,
 }
 
-/// The members that have reported their status, and the reasons why the others have not.
-struct Responses<'a> {
-    members: BTreeMap<NodeId, (MemberRoute<'a>, ClusterStatus)>,
-    failures: BTreeMap<NodeId, Cause>,
-    options: CallOptions,
-}
-
-/// A remaining voter that has passed its own checks.
-struct ReadyVoter<'a> {
-    status: &'a ClusterStatus,
-    /// The peers to which it cannot connect.
-    unreachable: BTreeMap<NodeId, String>,
-}
-
 impl Client {
     /// Checks whether a server, given by its node name or id, may be stopped. Without a server,
     /// checks whether any one voter may.
@@ -73,73 +71,62 @@ impl Client {
     /// with `forbidden` if the credential may write nothing.
     pub async fn can_stop(&self, server: Option<&str>) -> Result<StopVerdict, Error> {
         let first = self.call(Call::cluster()).await?;
-        if first.settings.as_ref().is_some_and(|settings| settings.credentials.is_some()) {
+        let has_credentials =
+            first.settings.as_ref().is_some_and(|settings| settings.credentials.is_some());
+        if has_credentials {
             self.call(Call::checked_credential(check_writer)).await?;
         }
-        let reports = self.run_survey(self.options().timeout).await;
-        let responses = self.ask_members(&first, &reports).await;
+
+        let surveyed = self.run_survey(self.options().timeout).await;
+        let members = self.reach_members(&first, &surveyed).await;
+
         // The first server may be partitioned, and know only former members.
-        let statuses = responses.members.values().map(|(_, status)| status);
-        let latest = statuses.max_by_key(|status| status.applied).unwrap_or(&first);
-        let target = server.map(|server| find_member(latest, server)).transpose()?;
-        let mut verdict = StopVerdict {
-            can_stop: false,
-            server: target.map(|target| target.name.clone()),
-            remaining: 0,
-            quorum: quorum_of(latest.voters().count()),
-            problems: Vec::new(),
-            notes: Vec::new(),
+        let latest = members.statuses().max_by_key(|status| status.applied).unwrap_or(&first);
+        let target = match server {
+            Some(server) => Some(find_member(latest, server)?),
+            None => None,
         };
-
-        let candidates = target.map_or_else(|| latest.voters().collect(), |target| vec![target]);
-        let revisions = responses.read_revisions(&candidates, &mut verdict).await;
-        verdict.problems.extend(candidates.iter().filter_map(|it| responses.check_reloads(it)));
-        let mut has_objection = !verdict.problems.is_empty();
-
-        let others = Vec::from_iter(latest.voters().filter(|voter| Some(*voter) != target));
-        let mut ready = responses.check_voters(&others, &revisions, &mut verdict).await;
-        keep_connected(&mut ready, &mut verdict.problems);
-        for problem in candidates.iter().filter_map(|it| responses.compare_credentials(it, &ready))
-        {
-            verdict.problems.push(problem);
-            has_objection = true;
-        }
-
-        // Without a name, the worst case is that a healthy voter stops.
-        verdict.remaining = ready.len().saturating_sub(usize::from(target.is_none()));
-        verdict.can_stop = verdict.remaining >= verdict.quorum && !has_objection;
-        Ok(verdict)
+        Ok(members.decide(latest, target).await)
     }
 
-    /// Completes the reports of the endpoints with those of the other members.
-    async fn ask_members<'a>(
+    /// Finds a route to each member of the cluster that has responded with the status `first`.
+    async fn reach_members<'a>(
         &self,
         first: &ClusterStatus,
-        reports: &'a [(Option<ServerClient>, ServerReport)],
-    ) -> Responses<'a> {
+        surveyed: &'a [SurveyedServer],
+    ) -> Members<'a> {
         let options = CallOptions::with_timeout(self.options().timeout.max(CHECK_TIMEOUT_MIN));
-        let mut members = BTreeMap::new();
-        for (server, report) in reports {
-            if let (Some(server), Ok(status)) = (server, &report.status)
+
+        // The survey has reached the members behind the endpoints. Even their requests are relayed,
+        // because an endpoint may be a load balancer that picks another member the next time.
+        let mut reached = BTreeMap::new();
+        for server in surveyed {
+            if let Some(client) = &server.client
+                && let Ok(status) = &server.report.status
                 && status.cluster == first.cluster
             {
-                let route = MemberRoute::at_endpoint(server, status);
-                members.insert(status.node, (route, status.clone()));
+                let route = MemberRoute { relay: client, member: status.node };
+                reached.insert(status.node, ReachedMember { route, status: status.clone() });
             }
         }
 
-        let relays = Vec::from_iter(members.values().map(|(route, _)| route.server));
-        let missing = Vec::from_iter(first.nodes.iter().filter(|it| !members.contains_key(&it.id)));
-        let finds =
-            Vec::from_iter(missing.iter().map(|it| MemberRoute::find(&relays, it, &options)));
+        // Those members relay the requests to all others.
+        let relays: Vec<&ServerClient> = reached.values().map(|known| known.route.relay).collect();
+        let missing: Vec<&NodeStatus> =
+            first.nodes.iter().filter(|member| !reached.contains_key(&member.id)).collect();
+        let mut requests = Vec::new();
+        for member in &missing {
+            requests.push(reach_member(&relays, member, &options));
+        }
+
         let mut failures = BTreeMap::new();
-        for (member, result) in missing.iter().zip(join_all(finds).await) {
+        for (member, result) in missing.iter().zip(join_all(requests).await) {
             match result {
-                Ok(found) => _ = members.insert(member.id, found),
+                Ok(found) => _ = reached.insert(member.id, found),
                 Err(cause) => _ = failures.insert(member.id, cause),
             }
         }
-        Responses { members, failures, options }
+        Members { reached, failures, options }
     }
 }
 
@@ -153,24 +140,83 @@ fn check_writer(rights: &CredentialBody) -> Result<(), String> {
     Ok(())
 }
 
+/// Finds a member by its node name or id.
 fn find_member<'a>(status: &'a ClusterStatus, server: &str) -> Result<&'a NodeStatus, Error> {
-    let is_named = |member: &&NodeStatus| member.name == server || member.id.to_string() == server;
-    status.nodes.iter().find(is_named).ok_or_else(|| {
-        let names = Vec::from_iter(status.nodes.iter().map(|member| member.name.as_str()));
-        let detail = format!("there is no server {server}; the members are {}", names.join(", "));
-        Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
-    })
+    for member in &status.nodes {
+        if member.name == server || member.id.to_string() == server {
+            return Ok(member);
+        }
+    }
+
+    let names: Vec<&str> = status.nodes.iter().map(|member| member.name.as_str()).collect();
+    let detail = format!("there is no server {server}; the members are {}", names.join(", "));
+    Err(Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail })))
 }
 
-impl<'a> Responses<'a> {
-    /// Returns the `ap` revisions of the servers that may be stopped. A server whose writes are
-    /// unknown is a problem if it may still be running.
+/// The members that have reported their status, and the reasons why the others have not.
+struct Members<'a> {
+    reached: BTreeMap<NodeId, ReachedMember<'a>>,
+    failures: BTreeMap<NodeId, Cause>,
+    /// The options of every request to a member.
+    options: CallOptions,
+}
+
+impl<'a> Members<'a> {
+    /// Runs the checks for stopping `target`, or for stopping any one voter.
+    async fn decide(&self, cluster: &ClusterStatus, target: Option<&NodeStatus>) -> StopVerdict {
+        let mut verdict = StopVerdict {
+            can_stop: false,
+            server: target.map(|target| target.name.clone()),
+            remaining: 0,
+            quorum: quorum_of(cluster.voters().count()),
+            problems: Vec::new(),
+            notes: Vec::new(),
+        };
+        let candidates = match target {
+            Some(target) => vec![target],
+            None => cluster.voters().collect(),
+        };
+
+        // Every problem with a candidate itself is an objection.
+        let revisions = self.read_revisions(&candidates, &mut verdict).await;
+        for candidate in &candidates {
+            if let Some(problem) = self.reload_problem(candidate) {
+                verdict.problems.push(problem);
+            }
+        }
+        let mut has_objection = !verdict.problems.is_empty();
+
+        // A problem with a remaining voter only keeps that voter from counting.
+        let others: Vec<_> = cluster.voters().filter(|voter| Some(*voter) != target).collect();
+        let mut ready = self.check_voters(&others, &revisions, &mut verdict).await;
+        keep_connected(&mut ready, &mut verdict.problems);
+
+        // The clients of a stopped server fail over to the ready voters, which must accept them.
+        for candidate in &candidates {
+            if let Some(problem) = self.credentials_problem(candidate, &ready) {
+                verdict.problems.push(problem);
+                has_objection = true;
+            }
+        }
+
+        // Without a target, the worst case is that one of the ready voters stops.
+        verdict.remaining = match target {
+            Some(_) => ready.len(),
+            None => ready.len().saturating_sub(1),
+        };
+        verdict.can_stop = verdict.remaining >= verdict.quorum && !has_objection;
+        verdict
+    }
+
+    /// Returns the `ap` revisions of the candidates. A candidate whose writes are unknown is a
+    /// problem if it may still be running.
     async fn read_revisions(
         &self,
         candidates: &[&NodeStatus],
         verdict: &mut StopVerdict,
     ) -> Vec<Revision> {
-        let reads = Vec::from_iter(candidates.iter().map(|member| self.read_revision(member)));
+        let reads: Vec<_> = candidates.iter().map(|member| self.read_revision(member)).collect();
+
         let mut revisions = Vec::new();
         for (member, result) in candidates.iter().zip(join_all(reads).await) {
             let name = &member.name;
@@ -184,6 +230,7 @@ impl<'a> Responses<'a> {
                          {ASK_DIRECTLY}"
                     ));
                 }
+                // Stopping a dead server loses nothing more. Only a named one is worth a note.
                 Err(_) if verdict.server.is_some() => verdict.notes.push(format!(
                     "{name} is down or unreachable, so it is not known whether it has ap writes \
                      that the others lack"
@@ -194,27 +241,25 @@ impl<'a> Responses<'a> {
         revisions
     }
 
-    /// Returns whether some server hears this member, if only over a broken link.
-    fn is_seen(&self, member: NodeId) -> bool {
-        self.members.values().any(|(_, status)| status.hears(member))
+    async fn read_revision(&self, member: &NodeStatus) -> Result<Revision, Cause> {
+        read_ap_revision(self.find(member)?.route, self.options.clone()).await
     }
 
     /// Returns whether a peer hears this member, or its advertised URL responds. A server that is
     /// partitioned from all peers still accepts `ap` writes.
     async fn may_be_running(&self, member: &NodeStatus) -> bool {
-        if self.is_seen(member.id) {
+        if self.is_heard(member.id) {
             return true;
         }
-        let mut servers = self.members.values().map(|(route, _)| route.server);
-        let Some(advertised) = servers.find_map(|it| it.at_url(member.http.as_deref()?)) else {
-            return false;
-        };
-        let Ok((_, body)) = advertised.get("/livez", LIVENESS_TIMEOUT).await else { return false };
-        serde_json::from_slice::<ReadyBody>(&body).is_ok_and(|body| body.node == member.id)
-    }
 
-    async fn read_revision(&self, member: &NodeStatus) -> Result<Revision, Cause> {
-        read_ap(self.find(member)?.0, self.options.clone()).await
+        // The probe borrows the TLS settings of an endpoint, but carries no access token.
+        let Some(url) = &member.http else { return false };
+        let advertised = self.reached.values().find_map(|known| known.route.relay.at_url(url));
+        let Some(advertised) = advertised else { return false };
+        let Ok((_, body)) = advertised.get("/livez", LIVENESS_TIMEOUT).await else { return false };
+
+        // Another server may have taken over the address.
+        serde_json::from_slice::<ReadyBody>(&body).is_ok_and(|body| body.node == member.id)
     }
 
     /// Returns the voters that pass their own checks.
@@ -224,7 +269,9 @@ impl<'a> Responses<'a> {
         revisions: &[Revision],
         verdict: &mut StopVerdict,
     ) -> BTreeMap<NodeId, ReadyVoter<'_>> {
-        let checks = Vec::from_iter(voters.iter().map(|voter| self.check_voter(voter, revisions)));
+        let checks: Vec<_> =
+            voters.iter().map(|voter| self.check_voter(voter, revisions)).collect();
+
         let mut ready = BTreeMap::new();
         for (voter, result) in voters.iter().zip(join_all(checks).await) {
             let NodeStatus { id, name, .. } = voter;
@@ -247,84 +294,106 @@ impl<'a> Responses<'a> {
         ready
     }
 
+    /// Checks that a voter is ready, passes its self-check, and has applied the `ap` `revisions`.
     async fn check_voter(
         &self,
         voter: &NodeStatus,
         revisions: &[Revision],
     ) -> Result<ReadyVoter<'_>, Cause> {
-        let (caller, status) = self.find(voter)?;
+        let ReachedMember { route, status } = self.find(voter)?;
+
+        // A read with a minimum revision fails with `behind` if the voter lacks that revision.
         let mut reads = Vec::new();
         for revision in revisions {
             let min_revision = Some(revision.clone());
-            reads.push(read_ap(*caller, CallOptions { min_revision, ..self.options.clone() }));
+            let options = CallOptions { min_revision, ..self.options.clone() };
+            reads.push(read_ap_revision(*route, options));
         }
-        let self_check = caller.call(Call::self_check(), &self.options);
-        let ready = caller.call(Call::ready(None), &self.options);
-        let (ready, check, _) = try_join3(ready, self_check, try_join_all(reads)).await?;
+        let self_check = route.call(Call::self_check(), &self.options);
+        let ready = route.call(Call::ready(None), &self.options);
+        let (ready, self_check, _) = try_join3(ready, self_check, try_join_all(reads)).await?;
 
-        if ready.node != voter.id || check.node != voter.id {
+        if ready.node != voter.id || self_check.node != voter.id {
             return Err(Cause::InvalidResponse("different servers respond at this address".into()));
         }
-        Ok(ReadyVoter { status, unreachable: check.unreachable })
+        Ok(ReadyVoter { status, unreachable: self_check.unreachable })
     }
 
-    /// Returns a member's route and status, or the reason why it has not responded.
-    fn find(&self, member: &NodeStatus) -> Result<&(MemberRoute<'a>, ClusterStatus), Cause> {
-        self.members.get(&member.id).ok_or_else(|| {
-            let failure = self.failures.get(&member.id).cloned();
-            let unknown = || IoError::other("the first endpoint does not know it yet");
-            failure.unwrap_or_else(|| Cause::Unreachable(unknown()))
-        })
-    }
-
+    /// Returns what the operator should do about a voter that is not ready.
     fn advice_for(&self, voter: &NodeStatus) -> String {
-        // Without a quorum, no member can be removed.
-        let has_quorum = self.members.values().any(|(_, status)| status.leader.is_some());
-        if self.members.contains_key(&voter.id) {
-            "see its log, and the leader's".to_owned()
-        } else if has_quorum && !self.is_seen(voter.id) {
-            let id = voter.id;
-            format!(
-                "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
-            )
-        } else {
-            ASK_DIRECTLY.to_owned()
+        let id = voter.id;
+        if self.reached.contains_key(&id) {
+            return "see its log, and the leader's".to_owned();
         }
+
+        // Without a quorum, no member can be removed.
+        let has_quorum = self.statuses().any(|status| status.leader.is_some());
+        if has_quorum && !self.is_heard(id) {
+            return format!(
+                "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
+            );
+        }
+        ASK_DIRECTLY.to_owned()
     }
 
-    /// Returns a problem if the target may be unable to start again.
-    fn check_reloads(&self, target: &NodeStatus) -> Option<String> {
-        let flag = self.members.get(&target.id)?.1.failed_reloads.first()?;
+    /// Returns a problem if a candidate may be unable to start again.
+    fn reload_problem(&self, candidate: &NodeStatus) -> Option<String> {
+        let status = &self.reached.get(&candidate.id)?.status;
+        let flag = status.failed_reloads.first()?;
         Some(format!(
             "{} could not reload --{flag}, so it may not start again: fix the file that its log \
              names",
-            target.name
+            candidate.name
         ))
     }
 
-    /// Returns a problem if clients may hold an access token that only the target accepts.
-    fn compare_credentials(
+    /// Returns a problem if clients may hold an access token that only this candidate accepts.
+    fn credentials_problem(
         &self,
-        target: &NodeStatus,
+        candidate: &NodeStatus,
         ready: &BTreeMap<NodeId, ReadyVoter<'_>>,
     ) -> Option<String> {
-        let (_, own) = self.members.get(&target.id)?;
-        let mut others = ready.values().filter(|voter| voter.status.node != target.id).peekable();
-        let differs = |voter: &ReadyVoter<'_>| own.has_other_credentials_than(voter.status);
-        (others.peek().is_some() && others.all(differs)).then(|| {
-            format!(
-                "no other voter has the same credentials as {}, so they may reject its clients: \
-                 give all servers the same --credentials file",
-                target.name
-            )
-        })
+        let own = &self.reached.get(&candidate.id)?.status;
+        let others: Vec<&ReadyVoter<'_>> =
+            ready.values().filter(|voter| voter.status.node != candidate.id).collect();
+
+        let all_differ = others.iter().all(|voter| own.has_other_credentials_than(voter.status));
+        if others.is_empty() || !all_differ {
+            return None;
+        }
+        Some(format!(
+            "no other voter has the same credentials as {}, so they may reject its clients: \
+             give all servers the same --credentials file",
+            candidate.name
+        ))
+    }
+
+    /// Returns a member's route and status, or the reason why it has not responded.
+    fn find(&self, member: &NodeStatus) -> Result<&ReachedMember<'a>, Cause> {
+        if let Some(reached) = self.reached.get(&member.id) {
+            return Ok(reached);
+        }
+        if let Some(cause) = self.failures.get(&member.id) {
+            return Err(cause.clone());
+        }
+        Err(Cause::Unreachable(IoError::other("the first endpoint does not know it yet")))
+    }
+
+    /// Returns whether some server hears this member, if only over a broken link.
+    fn is_heard(&self, member: NodeId) -> bool {
+        self.statuses().any(|status| status.hears(member))
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = &ClusterStatus> {
+        self.reached.values().map(|member| &member.status)
     }
 }
 
-/// Returns the revision of a read that any access token may make.
-async fn read_ap(caller: MemberRoute<'_>, options: CallOptions) -> Result<Revision, Cause> {
+/// Returns a member's `ap` revision, by means of a read that any access token may make.
+async fn read_ap_revision(route: MemberRoute<'_>, options: CallOptions) -> Result<Revision, Cause> {
     let query = Query::Groups { page: Page { limit: 1, ..Page::default() } };
-    Ok(caller.call(Call::query(Mode::Ap, &query), &options).await?.revision)
+    let reply = route.call(Call::query(Mode::Ap, &query), &options).await?;
+    Ok(reply.revision)
 }
 
 /// Removes voters until all that are left can rely on each other.
@@ -338,8 +407,16 @@ fn keep_connected(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut V
             }
         }
     }
+
     let connected = fully_connected(ready.keys().copied().collect(), &broken);
     ready.retain(|id, _| connected.contains(id));
+}
+
+/// A remaining voter that has passed its own checks.
+struct ReadyVoter<'a> {
+    status: &'a ClusterStatus,
+    /// The peers to which this voter cannot open a new connection, each with the reason.
+    unreachable: BTreeMap<NodeId, String>,
 }
 
 impl ReadyVoter<'_> {
@@ -349,14 +426,18 @@ impl ReadyVoter<'_> {
         let Some(seen) = self.status.member(peer) else {
             return Some(format!("{} does not know server {peer} yet: wait", own.name));
         };
-        let reason = match seen.rejected.as_ref().or(self.unreachable.get(&peer)) {
-            Some(reason) => reason,
-            // Only a peer that responds directly reports whether it is sure. Two followers may
-            // reach each other only through the server that is about to stop.
-            None if !seen.is_healthy() || seen.sure.is_none() => {
-                "check its disk, and the network between the two"
-            }
-            None => return None,
+
+        // Only a peer that responds directly reports whether it is sure. Two followers may reach
+        // each other only through the server that is about to stop.
+        let responds_directly = seen.sure.is_some();
+        let reason = if let Some(rejection) = &seen.rejected {
+            rejection
+        } else if let Some(failure) = self.unreachable.get(&peer) {
+            failure
+        } else if !seen.is_healthy() || !responds_directly {
+            "check its disk, and the network between the two"
+        } else {
+            return None;
         };
         Some(format!("{} cannot rely on {}: {reason}", own.name, seen.name))
     }

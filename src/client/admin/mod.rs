@@ -7,5 +7,5 @@
 
 pub(crate) mod backup;
 pub(crate) mod can_stop;
-pub(crate) mod relay;
+mod relay;
 pub(crate) mod survey;

@@ -1,4 +1,8 @@
 //! Asks all servers of a client concurrently which cluster they belong to.
+//!
+//! An ordinary request ends at the first server that responds, so it cannot notice that the
+//! endpoints belong to different clusters. A *survey* asks every address of every endpoint. It ends
+//! at the client's timeout, or a *grace period* after the first server has named its cluster.
 
 use std::time::Duration;
 
@@ -10,7 +14,6 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::Client;
 use crate::error::Cause;
 use crate::transport::call::Call;
-use crate::transport::connection::Response;
 use crate::transport::options::CallOptions;
 use crate::transport::response;
 use crate::transport::server_client::ServerClient;
@@ -29,6 +32,13 @@ pub struct ServerReport {
     pub status: Result<ClusterStatus, Cause>,
 }
 
+/// The report of a server, and the means to ask that very server again.
+pub(super) struct SurveyedServer {
+    /// A client of the server's address, or `None` if its host name could not be resolved.
+    pub client: Option<ServerClient>,
+    pub report: ServerReport,
+}
+
 impl Client {
     /// Requests the cluster's status from every address of every endpoint, once and concurrently.
     /// Returns a report for each server, in the order of the endpoints.
@@ -36,15 +46,12 @@ impl Client {
     /// After the first server has named its cluster, the others have only `grace` left to respond,
     /// so that a server that is down does not cost the client's whole timeout.
     pub async fn survey(&self, grace: Duration) -> Vec<ServerReport> {
-        let reports = self.run_survey(grace).await;
-        reports.into_iter().map(|(_, report)| report).collect()
+        let servers = self.run_survey(grace).await;
+        servers.into_iter().map(|server| server.report).collect()
     }
 
-    /// Returns the report of each server, together with a client of that very address.
-    pub(crate) async fn run_survey(
-        &self,
-        grace: Duration,
-    ) -> Vec<(Option<ServerClient>, ServerReport)> {
+    /// Runs a [`survey`](Self::survey), and keeps the client of each server.
+    pub(super) async fn run_survey(&self, grace: Duration) -> Vec<SurveyedServer> {
         let options = self.options();
         let survey = ClusterSurvey {
             options,
@@ -52,6 +59,7 @@ impl Client {
             grace: grace.min(options.timeout),
             first_response: SetOnce::new(),
         };
+
         let mut requests = Vec::new();
         for endpoint in self.servers().endpoints() {
             requests.push(survey.ask_endpoint(endpoint));
@@ -65,19 +73,19 @@ struct ClusterSurvey<'a> {
     options: &'a CallOptions,
     deadline: Instant,
     grace: Duration,
+    /// The time at which a server first named its cluster, and the grace period began.
     first_response: SetOnce<Instant>,
 }
 
 impl ClusterSurvey<'_> {
-    async fn ask_endpoint(
-        &self,
-        endpoint: &ServerClient,
-    ) -> Vec<(Option<ServerClient>, ServerReport)> {
+    /// Asks each address of an endpoint. If its host name cannot be resolved, the endpoint gets one
+    /// report with that failure.
+    async fn ask_endpoint(&self, endpoint: &ServerClient) -> Vec<SurveyedServer> {
         let url = endpoint.url();
         let lookup = async {
             endpoint.host().addresses().await.map_err(|error| Cause::Unreachable(error.into()))
         };
-        let addresses = match self.limit(lookup).await {
+        let addresses = match self.with_time_limit(lookup).await {
             Ok(addresses) => addresses,
             Err(cause) => {
                 let report = ServerReport {
@@ -86,7 +94,7 @@ impl ClusterSurvey<'_> {
                     cluster_id: None,
                     status: Err(cause),
                 };
-                return vec![(None, report)];
+                return vec![SurveyedServer { client: None, report }];
             }
         };
 
@@ -102,31 +110,40 @@ impl ClusterSurvey<'_> {
         join_all(requests).await
     }
 
-    async fn ask_server(
-        &self,
-        caller: ServerClient,
-        server: String,
-    ) -> (Option<ServerClient>, ServerReport) {
-        let Call { request, read, resend, target, token } = Call::cluster();
-        let read = Box::new(move |whole: &Response| Ok((response::cluster_id(whole), read(whole))));
-        let asking = caller.call(Call { request, read, resend, target, token }, self.options);
-        let result = self.limit(asking).await;
-        let (header, status) = result.unwrap_or_else(|cause| (None, Err(cause)));
+    /// Asks one address. `server` is its name in the report.
+    async fn ask_server(&self, client: ServerClient, server: String) -> SurveyedServer {
+        // A server that rejects the request still names its cluster in a header.
+        let call = Call::cluster()
+            .map_result(|status, response| Ok((status, response::cluster_id(response))));
+        let (status, id_in_header) =
+            match self.with_time_limit(client.call(call, self.options)).await {
+                Ok(responded) => responded,
+                Err(cause) => (Err(cause), None),
+            };
+        let cluster_id = match &status {
+            Ok(status) => Some(status.cluster.clone()),
+            Err(_) => id_in_header,
+        };
 
-        // A server that rejects the request still names its cluster in the header.
-        let cluster_id = status.as_ref().ok().map(|status| status.cluster.clone()).or(header);
+        // Start the grace period. An error means that another server has already started it.
         if cluster_id.is_some() {
-            // An error means that another server has responded earlier.
             let _ = self.first_response.set(Instant::now());
         }
-        let report = ServerReport { endpoint: caller.url().to_owned(), server, cluster_id, status };
-        (Some(caller), report)
+
+        let report = ServerReport { endpoint: client.url().to_owned(), server, cluster_id, status };
+        SurveyedServer { client: Some(client), report }
     }
 
     /// Runs a step until the deadline or the end of the grace period, whichever comes first.
-    async fn limit<T>(&self, step: impl Future<Output = Result<T, Cause>>) -> Result<T, Cause> {
-        let grace_ended =
-            async { sleep_until(*self.first_response.wait().await + self.grace).await };
+    async fn with_time_limit<T>(
+        &self,
+        step: impl Future<Output = Result<T, Cause>>,
+    ) -> Result<T, Cause> {
+        let grace_ended = async {
+            let first_response = *self.first_response.wait().await;
+            sleep_until(first_response + self.grace).await;
+        };
+
         tokio::select! {
             biased;
             result = step => result,
