@@ -1,6 +1,21 @@
-//! Decides from a seed which fault comes when, and which nodes it hits relative to the leader.
+//! Plans the faults of a run: which fault comes when, and which nodes it hits. The plan depends
+//! only on its arguments and a seed, so that every system in a comparison meets the same faults.
+//!
+//! The faults are equally long, and the kinds in `--faults` take turns. For example, a run of 20 s
+//! with two faults is divided like this:
+//!
+//! ```text
+//! | calm 2.5 s | fault 4.5 s | gap 3 s | fault 4.5 s | rest 5.5 s |
+//! ```
+//!
+//! A fault consists of one or more *steps*. For example, `flap` partitions the network several
+//! times. Each step is a [`Fault`], and the steps of one fault have the same `group`.
+//!
+//! The leader is not known before the run, so the plan assumes a leader for each fault. The run
+//! later renumbers the nodes to match the real leader, with [`Fault::aimed_at`].
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use quorate_api::NodeId;
@@ -16,16 +31,27 @@ use crate::shared::faults::schedule::{Fault, Schedule};
 pub const SECONDS_MIN: u64 = 8;
 /// A long run gets more faults, provided that each lasts this multiple of its minimum duration.
 const SPARE_TIME: u64 = 2;
+/// The calm before the first fault, in the shortest run and at its longest.
+const CALM_MS: RangeInclusive<u64> = 800..=2_500;
+/// The rest after the last fault, in the shortest run and at its longest.
+const REST_MS: RangeInclusive<u64> = 1_800..=5_500;
+/// The calm and the rest grow with the run, until the run is this much longer than the shortest.
+const GROWTH_MS: u64 = 12_000;
+/// An arbitrary odd number that turns consecutive groups into unrelated seeds.
+const SEED_MULTIPLIER: u64 = 0x2545_f491_4f6c_dd1d;
 
 /// The faults that a run will inject.
 #[derive(Clone, Debug)]
 pub struct FaultPlan {
+    /// The seed of the run's random choices, including those of the workload.
     pub seed: u64,
+    /// The number of nodes, which have the ids 1, 2, and so on.
     pub nodes: usize,
     /// The time from the first operation of the run to the last.
     pub length_ms: u64,
+    /// The steps of all faults.
     pub faults: Vec<Fault>,
-    /// `None` unless the plan comes from a scenario.
+    /// The regions, the TTL and the first leader. `None` unless the plan comes from a scenario.
     pub deployment: Option<Deployment>,
 }
 
@@ -61,16 +87,6 @@ impl FaultPlan {
         Self::with_long_faults(kinds, seconds, nodes, seed, 0)
     }
 
-    /// Returns the length in seconds of the shortest run in which each fault can last `fault_ms`,
-    /// and long enough to have an effect.
-    pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
-        let fault_ms = fault_ms.max(kinds.least_ms());
-        let count = min_fault_count(kinds).max(1);
-        (SECONDS_MIN..)
-            .find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms)
-            .unwrap_or(SECONDS_MIN)
-    }
-
     /// Like [`new`](Self::new), but adds extra faults only if each still lasts at least `fault_ms`.
     pub fn with_long_faults(
         kinds: &FaultKinds,
@@ -82,30 +98,67 @@ impl FaultPlan {
         if seconds < SECONDS_MIN {
             return Err(PlanError::TooShort { seconds_min: SECONDS_MIN });
         }
-        let plan =
-            |faults| Self { seed, nodes, length_ms: seconds * 1_000, faults, deployment: None };
+
+        let length_ms = seconds * 1_000;
+        let mut plan = Self { seed, nodes, length_ms, faults: Vec::new(), deployment: None };
         if kinds.0.is_empty() {
-            return Ok(plan(Vec::new()));
+            return Ok(plan);
         }
+
         if let Some(kind) = kinds.0.iter().find(|kind| nodes < kind.spec().least_nodes) {
             return Err(PlanError::TooFewNodes { kind: *kind, nodes_min: kind.spec().least_nodes });
         }
-        let least = min_fault_count(kinds);
-        let least_ms = kinds.least_ms();
-        if Timing::of(seconds, least).fault_ms < least_ms {
-            let seconds_min = Self::seconds_for(kinds, least_ms);
-            return Err(PlanError::TooShortForFaults {
-                kinds: kinds.clone(),
-                faults: least,
-                seconds,
-                seconds_min,
-            });
+        let count = choose_fault_count(kinds, seconds, fault_ms)?;
+        plan.add_faults(&order_kinds(kinds, count), Timing::of(seconds, count));
+        Ok(plan)
+    }
+
+    /// Adds one fault for each kind in `sequence`, one after the other.
+    fn add_faults(&mut self, sequence: &[FaultKind], timing: Timing) {
+        let nodes: Vec<NodeId> = (1..=self.nodes as NodeId).collect();
+        let mut turns_taken = BTreeMap::<FaultKind, usize>::new();
+        let mut from_ms = timing.calm_ms;
+        for &kind in sequence {
+            // A group is named after the id of its first step.
+            let group = self.faults.len() as u64 + 1;
+            let mut rng =
+                Xoshiro256PlusPlus::seed_from_u64(self.seed ^ group.wrapping_mul(SEED_MULTIPLIER));
+
+            // Some kinds alternate between two targets, so the steps depend on the turn.
+            let turn = turns_taken.entry(kind).or_default();
+            let steps = kind.steps(*turn, from_ms, from_ms + timing.fault_ms, &mut rng);
+            *turn += 1;
+
+            // All steps of a fault share a seed and a leader, so that they choose the same nodes.
+            let target_seed = rng.random();
+            let leader = nodes[rng.random_range(0..nodes.len())];
+            for (target, at_ms, until_ms) in steps {
+                self.faults.push(Fault {
+                    id: self.faults.len() as u64 + 1,
+                    group,
+                    kind: kind.to_string(),
+                    at_ms,
+                    until_ms,
+                    leader: Some(leader),
+                    action: target.choose(target_seed, &nodes, leader),
+                });
+            }
+
+            from_ms += timing.fault_ms + timing.gap_ms;
         }
-        let fits = |n: &usize| {
-            *n == least || Timing::of(seconds, *n).fault_ms >= fault_ms.max(least_ms * SPARE_TIME)
-        };
-        let count = (least..).take_while(fits).last().unwrap_or(least);
-        Ok(plan(faults(kinds, Timing::of(seconds, count), count, nodes, seed)))
+    }
+
+    /// Returns the length in seconds of the shortest run in which each fault can last `fault_ms`,
+    /// and long enough to have an effect.
+    pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
+        let fault_ms = fault_ms.max(kinds.least_ms());
+        let count = min_fault_count(kinds).max(1);
+
+        let mut seconds = SECONDS_MIN;
+        while Timing::of(seconds, count).fault_ms < fault_ms {
+            seconds += 1;
+        }
+        seconds
     }
 
     pub fn length(&self) -> Duration {
@@ -113,7 +166,10 @@ impl FaultPlan {
     }
 
     pub fn regions(&self) -> Regions {
-        self.deployment.as_ref().map(|deployment| deployment.regions.clone()).unwrap_or_default()
+        match &self.deployment {
+            Some(deployment) => deployment.regions.clone(),
+            None => Regions::default(),
+        }
     }
 
     /// Returns the server that should lead when a run begins.
@@ -123,8 +179,12 @@ impl FaultPlan {
 
     /// Returns the actions that a system has to support. Latency needs the same support as a delay.
     pub fn actions(&self) -> Vec<ActionName> {
-        let latency = (!self.regions().latency().is_empty()).then_some(ActionName::Delay);
-        latency.into_iter().chain(self.faults.iter().map(|fault| fault.action.name())).collect()
+        let mut actions = Vec::new();
+        if !self.regions().latency().is_empty() {
+            actions.push(ActionName::Delay);
+        }
+        actions.extend(self.faults.iter().map(|fault| fault.action.name()));
+        actions
     }
 }
 
@@ -136,54 +196,57 @@ impl From<Schedule> for FaultPlan {
     }
 }
 
+/// Returns the number of faults in a run. Beyond the minimum, faults are added as long as each
+/// fault still lasts `fault_ms` and has time to spare.
+fn choose_fault_count(kinds: &FaultKinds, seconds: u64, fault_ms: u64) -> Result<usize, PlanError> {
+    let mut count = min_fault_count(kinds);
+    let least_ms = kinds.least_ms();
+    if Timing::of(seconds, count).fault_ms < least_ms {
+        return Err(PlanError::TooShortForFaults {
+            kinds: kinds.clone(),
+            faults: count,
+            seconds,
+            seconds_min: FaultPlan::seconds_for(kinds, least_ms),
+        });
+    }
+
+    let wanted_ms = fault_ms.max(least_ms * SPARE_TIME);
+    while Timing::of(seconds, count + 1).fault_ms >= wanted_ms {
+        count += 1;
+    }
+    Ok(count)
+}
+
 /// Returns the minimum number of faults: one of each kind, and usually at least two in total.
 fn min_fault_count(kinds: &FaultKinds) -> usize {
-    let one_more = match kinds.0[..] {
-        // Nothing can come after this kind.
+    let needs_one_more = match kinds.0[..] {
+        // A single kind occurs twice, unless its first fault never ends.
         [kind] => !kind.outlasts_run(),
         // `halves` has to occur twice, so that the leader is on each side once.
         _ => kinds.0.contains(&FaultKind::Halves),
     };
-    kinds.0.len() + usize::from(one_more)
+    kinds.0.len() + usize::from(needs_one_more)
 }
 
-/// Plans `count` faults, cycling through the kinds.
-fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: u64) -> Vec<Fault> {
-    let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
-    let (last, turning): (Vec<FaultKind>, Vec<_>) =
+/// Returns the kinds of `count` faults in the order of the run. For example, five faults of
+/// `core-only,kill,halves` are `kill`, `halves`, `halves`, `kill` and `core-only`.
+fn order_kinds(kinds: &FaultKinds, count: usize) -> Vec<FaultKind> {
+    let (permanent, temporary): (Vec<FaultKind>, Vec<FaultKind>) =
         kinds.0.iter().partition(|kind| kind.outlasts_run());
-    // The second round begins with `halves`, which must come twice.
-    let mut again = turning.clone();
-    again.sort_by_key(|kind| *kind != FaultKind::Halves);
-    let turns = turning
-        .into_iter()
-        .chain(again.into_iter().cycle().take(count))
-        .take(count - last.len())
-        .chain(last);
-    let mut faults = Vec::new();
-    let mut earlier = BTreeMap::<FaultKind, usize>::new();
-    for (place, kind) in turns.enumerate() {
-        let from = timing.calm_ms + place as u64 * (timing.fault_ms + timing.gap_ms);
-        let turn = earlier.entry(kind).or_default();
-        let group = faults.len() as u64 + 1;
-        let mut rng =
-            Xoshiro256PlusPlus::seed_from_u64(seed ^ group.wrapping_mul(0x2545_f491_4f6c_dd1d));
-        let steps = kind.steps(*turn, from, from + timing.fault_ms, &mut rng);
-        // All steps of a fault choose the same nodes.
-        let choice = rng.random();
-        let leader = nodes[rng.random_range(0..nodes.len())];
-        for (target, at_ms, until_ms) in steps {
-            let id = faults.len() as u64 + 1;
-            let action = target.choose(choice, &nodes, leader);
-            let kind = kind.to_string();
-            faults.push(Fault { id, group, kind, at_ms, until_ms, leader: Some(leader), action });
-        }
-        *turn += 1;
-    }
-    faults
+
+    // Later rounds begin with `halves`, which must occur twice even if only one more fault fits.
+    let mut later_round = temporary.clone();
+    later_round.sort_by_key(|kind| *kind != FaultKind::Halves);
+    let repetitions = count - kinds.0.len();
+
+    // The first round has the user's order. Nothing can follow a fault that never ends.
+    let mut sequence = temporary;
+    sequence.extend(later_round.into_iter().cycle().take(repetitions));
+    sequence.extend(permanent);
+    sequence
 }
 
-/// The parts of a run: calm, fault, gap, fault, …, rest.
+/// The lengths of the parts of a run: calm, fault, gap, fault, …, rest.
 #[derive(Clone, Copy, Debug)]
 struct Timing {
     calm_ms: u64,
@@ -192,18 +255,24 @@ struct Timing {
 }
 
 impl Timing {
-    /// Divides a run. 20 s with two faults are 2.5 s calm, 4.5 s fault, 3 s gap, 4.5 s fault and
-    /// 5.5 s rest.
+    /// Divides a run of at least [`SECONDS_MIN`] among one or more faults.
     fn of(seconds: u64, faults: usize) -> Self {
-        let length = seconds * 1_000;
-        let beyond = (length - SECONDS_MIN * 1_000).min(12_000);
-        let calm_ms = 800 + beyond * 1_700 / 12_000;
-        let rest_ms = 1_800 + beyond * 3_700 / 12_000;
-        let middle = length - calm_ms - rest_ms;
+        let length_ms = seconds * 1_000;
+        let extra_ms = (length_ms - SECONDS_MIN * 1_000).min(GROWTH_MS);
+        let calm_ms = interpolate(CALM_MS, extra_ms);
+        let rest_ms = interpolate(REST_MS, extra_ms);
+
         // A gap is two thirds of a fault, and there is one gap fewer than faults.
-        let fault_ms = 3 * middle / (5 * faults as u64 - 2);
+        let faults = faults as u64;
+        let thirds = 3 * faults + 2 * (faults - 1);
+        let fault_ms = 3 * (length_ms - calm_ms - rest_ms) / thirds;
         Self { calm_ms, fault_ms, gap_ms: fault_ms * 2 / 3 }
     }
+}
+
+/// Moves linearly from the start of `range` to its end, as `extra_ms` goes from 0 to [`GROWTH_MS`].
+fn interpolate(range: RangeInclusive<u64>, extra_ms: u64) -> u64 {
+    range.start() + extra_ms * (range.end() - range.start()) / GROWTH_MS
 }
 
 #[cfg(test)]

@@ -7,6 +7,12 @@
 //! Each short partition is aimed at the latest leader, and begins when the previous one ends. A
 //! leader therefore stays in the minority until it has been replaced, and its successor is
 //! partitioned within about a second. That works for short and long election timeouts alike.
+//!
+//! A *round* has these parts, of which the last two consist of steps of about a second:
+//!
+//! 1. A calm period. If the system supports it, a kill of all nodes and a second calm follow.
+//! 2. Five faults that each take the leader away from the majority.
+//! 3. Three partitions whose sides overlap, so that several candidates compete.
 
 use std::ops::Range;
 
@@ -24,10 +30,13 @@ const NODES_MIN: usize = 3;
 const DEFAULT_SECONDS: u64 = 90;
 /// The time in which the cluster can elect a leader between two series of faults.
 const CALM_MS: u64 = 2_000;
+/// The minimum length of the first partition.
 const LONG_PARTITION_MS_MIN: u64 = 5_000;
 /// The time without faults at the end, in which the cluster recovers.
 const REST_MS: u64 = 5_000;
+/// The length of a short fault.
 const STEP_MS: Range<u64> = 600..1_600;
+/// The time from killing all nodes to restarting them.
 const KILLED_MS: u64 = 200;
 /// Leader partitions in a row. Together they outlast an election timeout of 2 to 4 s.
 const LEADER_PARTITIONS: usize = 5;
@@ -59,11 +68,12 @@ impl FaultPlan {
         if nodes < NODES_MIN {
             return Err(PlanError::TooFewNodesForStress { nodes_min: NODES_MIN });
         }
+
         let long_ms = long_ms.max(LONG_PARTITION_MS_MIN);
-        let min_seconds = (2 * CALM_MS + long_ms + ROUND_MS_MAX + REST_MS).div_ceil(1_000);
-        let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(min_seconds));
-        if seconds < min_seconds {
-            return Err(PlanError::TooShortForStress { seconds_min: min_seconds });
+        let seconds_min = (2 * CALM_MS + long_ms + ROUND_MS_MAX + REST_MS).div_ceil(1_000);
+        let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(seconds_min));
+        if seconds < seconds_min {
+            return Err(PlanError::TooShortForStress { seconds_min });
         }
 
         let length_ms = seconds * 1_000;
@@ -76,8 +86,11 @@ impl FaultPlan {
             end_ms: length_ms - REST_MS,
             faults: Vec::new(),
         };
+
         planner.add_step(FaultKind::Halves, long_ms);
         planner.now_ms += CALM_MS;
+
+        // The last round may be incomplete, because `add_fault` drops the faults that end too late.
         let mut round = 0;
         while planner.now_ms + STEP_MS.end < planner.end_ms {
             planner.add_round(round);
@@ -87,10 +100,12 @@ impl FaultPlan {
     }
 }
 
+/// A plan under construction, which grows from the start of the run to its end.
 struct StressPlanner<'a> {
     nodes: Candidates,
     is_supported: &'a dyn Fn(FaultKind) -> bool,
     rng: Xoshiro256PlusPlus,
+    /// The time at which the next step begins.
     now_ms: u64,
     /// No fault lasts beyond this time.
     end_ms: u64,
@@ -98,8 +113,10 @@ struct StressPlanner<'a> {
 }
 
 impl StressPlanner<'_> {
+    /// Adds one round, whose parts the module documentation lists. Rounds are numbered from 0.
     fn add_round(&mut self, round: usize) {
         let began_ms = self.now_ms;
+
         // A kill or a partition should find a working leader, with delayed messages in flight.
         self.now_ms += CALM_MS;
         if (self.is_supported)(FaultKind::KillAll) {
@@ -107,6 +124,7 @@ impl StressPlanner<'_> {
             self.now_ms += CALM_MS;
         }
 
+        // The leader keeps a minority of followers in even rounds, and is alone in odd rounds.
         if round.is_multiple_of(2) {
             self.add_short_steps(FaultKind::Halves, LEADER_PARTITIONS);
         } else {
@@ -115,14 +133,13 @@ impl StressPlanner<'_> {
         }
 
         let has_ring = self.nodes.all.len() >= FaultKind::Ring.spec().least_nodes;
-        self.add_short_steps(
-            if has_ring { FaultKind::Ring } else { FaultKind::Bridge },
-            OVERLAPPING_PARTITIONS,
-        );
+        let overlapping = if has_ring { FaultKind::Ring } else { FaultKind::Bridge };
+        self.add_short_steps(overlapping, OVERLAPPING_PARTITIONS);
 
-        let delay =
-            Delay { links: self.nodes.links(|_| true), ms: DELAYS_MS[round % DELAYS_MS.len()] };
-        self.add(FaultKind::Delay, delay.into(), began_ms..self.now_ms.min(self.end_ms));
+        // The delay covers the whole round, whose end is known only now.
+        let all_links = self.nodes.links(|_| true);
+        let delay = Delay { links: all_links, ms: DELAYS_MS[round % DELAYS_MS.len()] };
+        self.add_fault(FaultKind::Delay, delay.into(), began_ms..self.now_ms.min(self.end_ms));
     }
 
     fn add_short_steps(&mut self, kind: FaultKind, count: usize) {
@@ -132,6 +149,7 @@ impl StressPlanner<'_> {
         }
     }
 
+    /// Adds a fault that begins at `now_ms`, and advances `now_ms` to its end.
     fn add_step(&mut self, kind: FaultKind, length_ms: u64) {
         let times = self.now_ms..self.now_ms + length_ms;
         let action = if kind == FaultKind::Halves {
@@ -139,28 +157,33 @@ impl StressPlanner<'_> {
             // election timers of one node after another.
             self.nodes.separate(&self.nodes.all[..self.nodes.minority])
         } else {
-            let (target, ..) = kind.steps(0, times.start, times.end, &mut self.rng)[0];
+            // The kinds that this schedule uses have a single step.
+            let steps = kind.steps(0, times.start, times.end, &mut self.rng);
+            let (target, ..) = steps[0];
             target.choose(self.rng.random(), &self.nodes.all, LEADER)
         };
+
         self.now_ms = times.end;
-        self.add(kind, action, times);
+        self.add_fault(kind, action, times);
     }
 
-    fn add(&mut self, kind: FaultKind, action: FaultAction, times: Range<u64>) {
-        if times.end <= self.end_ms && (self.is_supported)(kind) {
-            // Each fault is a group of its own, so that the leader is looked up again for it.
-            let id = self.faults.len() as u64 + 1;
-            let until_ms = Some(times.end);
-            self.faults.push(Fault {
-                id,
-                group: id,
-                kind: kind.to_string(),
-                at_ms: times.start,
-                until_ms,
-                leader: Some(LEADER),
-                action,
-            });
+    /// Adds a fault, unless it would end too late or the system does not support it.
+    fn add_fault(&mut self, kind: FaultKind, action: FaultAction, times: Range<u64>) {
+        if times.end > self.end_ms || !(self.is_supported)(kind) {
+            return;
         }
+
+        // Each fault is a group of its own, so that the leader is looked up again for it.
+        let id = self.faults.len() as u64 + 1;
+        self.faults.push(Fault {
+            id,
+            group: id,
+            kind: kind.to_string(),
+            at_ms: times.start,
+            until_ms: Some(times.end),
+            leader: Some(LEADER),
+            action,
+        });
     }
 }
 
