@@ -1,6 +1,9 @@
-//! Watches the adapters between the referee and a system's servers. To a client, an adapter that
-//! is short of CPU time looks like a server that is unavailable. Only a request that the adapter
-//! handles by itself tells the two apart.
+//! Watches the *adapters* of a system, which are the programs that translate between the referee
+//! and the system's servers.
+//!
+//! To a client, an adapter that is short of CPU time looks like a server that is unavailable. Only
+//! an *echo*, which is a request that the adapter handles by itself, tells the two apart. A missed
+//! echo is recorded as a *stall*: a time that is not held against the system.
 
 use std::time::Duration;
 
@@ -12,12 +15,14 @@ use super::workload::context::RunContext;
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::history::Operation;
 
+/// The pause between two rounds of echoes.
 const PERIOD: Duration = Duration::from_millis(125);
 /// An echo may take this many periods, which is half of the usual request timeout.
 const PERIODS_MAX: u32 = 4;
 
 #[derive(Default)]
 pub struct AdapterMonitor {
+    /// The shortest round trip so far, which estimates the latency that an adapter adds.
     fastest_echo: Option<Duration>,
 }
 
@@ -36,8 +41,9 @@ impl AdapterMonitor {
             let since = run.now().as_nanos() as u64;
             sleep(PERIOD).await;
 
+            let echoes = run.live_nodes().into_iter().map(|node| echo(run, node));
             let mut has_stalled = false;
-            for outcome in join_all(run.up().into_iter().map(|node| echo(run, node))).await {
+            for outcome in join_all(echoes).await {
                 match outcome {
                     EchoOutcome::Responded(time) => {
                         self.fastest_echo = Some(self.fastest_echo.unwrap_or(time).min(time));
@@ -77,14 +83,16 @@ async fn echo(run: &RunContext, node: NodeId) -> EchoOutcome {
     };
     tokio::select! {
         biased;
-        time = run.running.echo(node) => {
-            return time.map_or(EchoOutcome::Skipped, EchoOutcome::Responded);
-        }
+        response = run.running.echo(node) => match response {
+            Some(time) => return EchoOutcome::Responded(time),
+            None => return EchoOutcome::Skipped,
+        },
         () = timeout => {}
     }
 
     // Faults stop an adapter together with its server, and a short one may already be over.
-    if faults.has_changed().unwrap_or(true) || !run.active_faults().is_up(node) {
+    let has_fault_begun = faults.has_changed().unwrap_or(true);
+    if has_fault_begun || !run.active_faults().is_up(node) {
         return EchoOutcome::Skipped;
     }
     EchoOutcome::Missed

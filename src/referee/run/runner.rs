@@ -1,22 +1,30 @@
-//! Runs one system. The workload and the faults run concurrently. The runner then heals the faults,
-//! waits for convergence, and reads every key.
+//! Runs one system from its start to its stop, and returns the history. A run has these steps:
+//!
+//! 1. Start the system's nodes.
+//! 2. Run the workload, and inject the plan's faults at the same time.
+//! 3. Wait until the nodes have recovered and converged.
+//! 4. Read every key, so that the history shows the final state.
+//! 5. End the history, and stop the tasks and the system.
+//!
+//! Steps 2 to 4 may be cut short, for example by a crash, but step 5 always follows. The runner
+//! does not judge the history. It only notes *doubts*, which are reasons why the run has tested too
+//! little to count as a pass.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::adapters::AdapterMonitor;
-use super::injection::nemesis::{carry_out, resolved_schedule};
+use super::injection::nemesis;
 use super::phase::RunPhase;
-use super::workload::clients::{self, RunClients, UsedKeys};
-use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
-use super::workload::context::{ClientProcess, RunContext, Settings};
-use super::workload::generator::Generator;
-use super::workload::{holders, observer, watchers};
+use super::tasks::{FinishedWorkload, Tasks};
+use super::workload::clients::RunClients;
+use super::workload::context::{RunContext, Settings};
+use super::workload::{final_reads, observer};
 use crate::plan::fault_plan::FaultPlan;
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::ActionName;
@@ -24,16 +32,20 @@ use crate::shared::faults::active::BrokenLinks;
 use crate::shared::faults::schedule::Schedule;
 use crate::shared::finished::Bounds;
 use crate::shared::history::{HISTORY_FORMAT, Header, HistoryEvent, Operation};
-use crate::shared::system::{Capabilities, Running, System};
+use crate::shared::system::{Running, System};
 
 const TOO_LONG: &str = "the history exceeds its size limit; lower --rate, or shorten the run";
-const TASK_FAILED: &str = "a task of the referee failed";
+/// The last tenth of a run, but at most this much, is for the final reads.
+const FINAL_READS_TIME_MAX: Duration = Duration::from_millis(1_500);
 
 /// Record of a run, before it is analysed.
 #[derive(Clone, Debug)]
 pub struct RunRecord {
+    /// The first line of the history, which describes the run.
     pub header: Header,
+    /// The history.
     pub events: Vec<HistoryEvent>,
+    /// The plan's faults, aimed at the leaders that the run found.
     pub schedule: Schedule,
     /// Facts that the system reports: program, version, settings.
     pub facts: Vec<Fact>,
@@ -67,72 +79,71 @@ pub async fn run(
     mut stop: watch::Receiver<bool>,
     on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> Result<RunRecord, RunnerError> {
-    let ordered = tokio::time::Instant::now();
-    let name = || system.name().to_owned();
+    let started_at = Instant::now();
     on_phase(RunPhase::Starting);
-    let running = tokio::select! {
-        started = start(system, plan, nodes) => {
-            started.map_err(|reason| RunnerError::Start { system: name(), reason })?
-        }
+    let started = tokio::select! {
+        started = start(system, plan, nodes) => started,
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
     };
-    let context = Arc::new(create_context(running, system.capabilities(), plan, settings));
+    let running = started
+        .map_err(|reason| RunnerError::Start { system: system.name().to_owned(), reason })?;
+    let context = Arc::new(RunContext::new(running, system.capabilities(), plan, settings));
 
+    // The first branch that completes cancels the others. The tasks are kept outside of the
+    // branches, so that they can be shut down in order however the run ends.
     let mut tasks = Tasks::default();
     let mut adapters = AdapterMonitor::default();
-    let outcome = tokio::select! {
-        outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => Some(outcome),
-        reason = context.running.breakdown() => Some(Err(reason)),
-        () = context.recorder.wait_until_full() => Some(Err(anyhow!(TOO_LONG))),
-        () = wait_for_stop(&mut stop) => None,
+    let end = tokio::select! {
+        result = run_phases(&context, plan, system, &mut tasks, on_phase) => match result {
+            Ok(warnings) => RunEnd::Completed { warnings },
+            Err(reason) => RunEnd::Failed(reason),
+        },
+        reason = context.running.breakdown() => RunEnd::Failed(reason),
+        () = context.recorder.wait_until_full() => RunEnd::Failed(anyhow!(TOO_LONG)),
+        () = wait_for_stop(&mut stop) => RunEnd::Interrupted,
         never = adapters.watch(&context) => never,
     };
 
     // The history ends before the tasks are aborted, because an aborted application gives up its
-    // lock without recording that. The tick records a stall that may have caused a failure.
-    tasks.ticks.shutdown().await;
-    context.tick();
-    if let Some(Ok(_)) = outcome {
-        context.recorder.nemesis(Operation::End);
-    }
-    let events = context.recorder.take();
+    // lock without recording that.
+    let events = end_history(&context, &mut tasks, &end).await;
     tasks.shut_down(&context).await;
-    let outcome = outcome.ok_or(RunnerError::Interrupted)?;
+    let (mut warnings, mut failure) = match end {
+        RunEnd::Completed { warnings } => (warnings, None),
+        RunEnd::Failed(reason) => (Vec::new(), Some(reason)),
+        RunEnd::Interrupted => return Err(RunnerError::Interrupted),
+    };
 
     let mut facts = context.running.facts().await;
     facts.extend(adapters.latency());
-    let (mut warnings, failure) = match outcome {
+    if failure.is_none() {
         // A program may have crashed since it was last polled.
-        Ok(warnings) => (warnings, context.running.breakdown().now_or_never()),
-        Err(reason) => (Vec::new(), Some(reason)),
-    };
+        failure = context.running.breakdown().now_or_never();
+    }
     if let Some(reason) = &failure {
         facts.push(Fact::of(FactKind::Unfinished, format!("{reason:#}")));
     }
     facts.extend(context.doubts().iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
 
-    let schedule = resolved_schedule(plan, context.running.nodes(), &events);
-    let header = Header {
-        format: HISTORY_FORMAT,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        system: name(),
-        seed: plan.seed,
-        nodes: context.running.nodes(),
-        regions: plan.regions(),
-        schedule: schedule.hash(),
-        concurrency: clients::count_clients(&context, system.capabilities()) as u64,
-    };
+    let schedule = nemesis::resolved_schedule(plan, context.running.nodes(), &events);
+    let header = create_header(&context, system, plan, &schedule);
 
-    // All tasks have ended, so nobody else holds the context. After a failure, nodes may still be
-    // paused or partitioned, so the system is only dropped, which kills them.
+    // After a failure, nodes may still be paused or partitioned, so the system is only dropped,
+    // which kills them.
     on_phase(RunPhase::Stopping);
-    if let Some(context) = Arc::into_inner(context)
-        && failure.is_none()
-        && let Err(reason) = context.running.stop().await
-    {
+    if failure.is_some() {
+        drop(context);
+    } else if let Err(reason) = stop_system(context).await {
         warnings.push(format!("it did not shut down cleanly: {reason:#}"));
     }
-    Ok(RunRecord { header, events, schedule, facts, warnings, took: ordered.elapsed() })
+    Ok(RunRecord { header, events, schedule, facts, warnings, took: started_at.elapsed() })
+}
+
+/// The reason why the phases of a run are over.
+enum RunEnd {
+    Completed { warnings: Vec<String> },
+    Failed(anyhow::Error),
+    Interrupted,
 }
 
 /// Starts a system, and puts the plan's distances between its nodes.
@@ -153,61 +164,6 @@ async fn start(
     Ok(running)
 }
 
-#[derive(Default)]
-struct Tasks {
-    clients: JoinSet<ClientProcess>,
-    /// Each holder also returns the names and groups that it used.
-    holders: JoinSet<(ClientProcess, Vec<String>, Vec<String>)>,
-    applications: JoinSet<()>,
-    watchers: JoinSet<()>,
-    observers: JoinSet<()>,
-    ticks: JoinSet<()>,
-}
-
-impl Tasks {
-    /// Aborts the workload, and waits until its tasks and subtasks have let go of the system.
-    async fn shut_down(mut self, context: &Arc<RunContext>) {
-        self.clients.shutdown().await;
-        self.holders.shutdown().await;
-        self.applications.shutdown().await;
-        self.watchers.shutdown().await;
-        self.observers.shutdown().await;
-
-        let aborted = tokio::time::Instant::now();
-        while Arc::strong_count(context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    }
-}
-
-fn create_context(
-    running: Box<dyn Running>,
-    capabilities: Capabilities,
-    plan: &FaultPlan,
-    settings: Settings,
-) -> RunContext {
-    let mut calm_since = Duration::ZERO;
-    let mut ahead = Vec::new();
-    // The steps of a fault share their kept names, which must be registered before the first step.
-    for fault in &plan.faults {
-        if fault.group == fault.id {
-            ahead.push(ExpectedFault {
-                id: fault.id,
-                at: fault.at(),
-                calm_since: calm_since.min(fault.at()),
-            });
-        }
-        calm_since = calm_since.max(fault.until().unwrap_or(fault.at()));
-    }
-    // Contests are about names, so systems without names have none.
-    let contest = match capabilities.names {
-        true => Contest::new(running.nodes(), capabilities, &ahead),
-        false => Contest::new(Vec::new(), capabilities, &[]),
-    };
-    let generator = Generator::new(plan.seed, capabilities);
-    RunContext::new(running, settings, generator, contest, plan)
-}
-
 /// Runs the workload and the faults, and reads the final state. Returns warnings for the report.
 async fn run_phases(
     context: &Arc<RunContext>,
@@ -217,121 +173,110 @@ async fn run_phases(
     on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> anyhow::Result<Vec<String>> {
     let capabilities = system.capabilities();
-    on_phase(RunPhase::Calm);
-    if capabilities.views {
-        for node in context.running.nodes() {
-            tasks.observers.spawn(observer::observe_forever(context.clone(), node));
-        }
-    }
-    tasks.ticks.spawn(context.clone().tick_forever());
-    // The last tenth of the run is for the final reads.
-    let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, writing, holding, reading, verifying } =
-        clients::create_clients(context, capabilities);
-    let clients = random.len();
-    for caller in holding {
-        tasks.holders.spawn(clients::hold_names(
-            context.clone(),
-            caller,
-            capabilities,
-            plan.seed,
-            end,
-        ));
-    }
-    let host = context.clone();
-    tasks
-        .applications
-        .spawn(async move { host.running.run_applications(host.clone(), host.instant(end)).await });
-    let (finish, finished) = watch::channel(false);
-    if capabilities.watch {
-        for settings in watchers::for_nodes(&context.running.nodes(), holders::PREFIX) {
-            tasks.watchers.spawn(watchers::follow(context.clone(), settings, finished.clone()));
-        }
-    }
-    for caller in random {
-        tasks.clients.spawn(clients::make_random_calls(
-            context.clone(),
-            caller,
-            plan.seed,
-            clients,
-            capabilities.registers,
-            end,
-        ));
-    }
-    for caller in writing {
-        tasks.clients.spawn(clients::make_planned_calls(
-            context.clone(),
-            caller,
-            PlannedKind::Writes,
-            end,
-        ));
-    }
-    for caller in reading {
-        tasks.clients.spawn(clients::make_planned_calls(
-            context.clone(),
-            caller,
-            PlannedKind::Reads,
-            end,
-        ));
-    }
-    for caller in verifying {
-        tasks.clients.spawn(clients::make_immediate_reads(context.clone(), caller, end));
-    }
-    carry_out(context, plan, capabilities, on_phase).await?;
+    let workload_end = plan.length() - (plan.length() / 10).min(FINAL_READS_TIME_MAX);
 
-    let mut callers = Vec::new();
-    let mut held = UsedKeys::default();
-    while let Some(done) = tasks.clients.join_next().await {
-        callers.push(done.context(TASK_FAILED)?);
-    }
-    while let Some(done) = tasks.applications.join_next().await {
-        done.context(TASK_FAILED)?;
-    }
-    while let Some(done) = tasks.holders.join_next().await {
-        let (caller, names, groups) = done.context(TASK_FAILED)?;
-        callers.push(caller);
-        held.names.extend(names);
-        held.groups.extend(groups);
-    }
-    tasks.observers.shutdown().await;
-    let outage = context.throttle().longest_outage(end);
+    on_phase(RunPhase::Calm);
+    tasks.start(context, capabilities, plan.seed, workload_end);
+    nemesis::carry_out(context, plan, capabilities, on_phase).await?;
+    let FinishedWorkload { mut callers, held } = tasks.finish_workload().await?;
+    let outage = context.throttle().longest_outage(workload_end);
+
     on_phase(RunPhase::Settling);
     if let Some(caller) = callers.first_mut() {
-        clients::wait_for_recovery(context, caller).await;
+        final_reads::wait_for_recovery(context, caller).await;
     }
-    // Before that bound, nodes may agree merely because none of them has applied the last write.
-    let min_wait = match system.guarantees().is_only_eventual() {
-        true => system.pace().convergence.unwrap_or(Bounds::default().confirmation),
-        false => Duration::ZERO,
-    };
-    let agreed = !capabilities.views || observer::wait_for_agreement(context, min_wait).await;
+    let warnings = wait_for_convergence(context, system).await;
+
     on_phase(RunPhase::Reading);
-    let unread =
-        clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
-    finish.send_replace(true);
-    while let Some(done) = tasks.watchers.join_next().await {
-        done.context(TASK_FAILED)?;
+    let unread = final_reads::read_everything(context, callers, held, system.guarantees()).await;
+    tasks.finish_watchers().await?;
+
+    doubt_if_unread(context, unread);
+    if capabilities.registers {
+        doubt_if_mostly_down(context, outage, plan.length());
+    }
+    Ok(warnings)
+}
+
+/// Waits until all nodes have the same local state, if the system shows that state. Returns a
+/// warning if the time runs out.
+async fn wait_for_convergence(context: &Arc<RunContext>, system: &dyn System) -> Vec<String> {
+    if !system.capabilities().views {
+        return Vec::new();
     }
 
-    let mut warnings = Vec::new();
+    // In an eventually consistent system, nodes may at first agree merely because none of them has
+    // applied the last write.
+    let min_wait = if system.guarantees().is_only_eventual() {
+        system.pace().convergence.unwrap_or(Bounds::default().confirmation)
+    } else {
+        Duration::ZERO
+    };
+    if observer::wait_for_agreement(context, min_wait).await {
+        return Vec::new();
+    }
+
+    let within = context.settings.agree_within.as_secs();
+    vec![format!("its servers did not converge within {within} s of the last operation")]
+}
+
+/// Notes a doubt if some keys were not read at the end, because a lost write could hide in them.
+fn doubt_if_unread(context: &RunContext, unread: usize) {
     if unread > 0 {
         context.doubts().insert(format!(
             "the nodes were too slow or unavailable for {unread} of the final reads"
         ));
     }
-    if capabilities.registers && outage > plan.length() / 2 {
+}
+
+/// Notes a doubt if the longest outage took up most of the run, because it has tested nothing.
+fn doubt_if_mostly_down(context: &RunContext, outage: Duration, run_length: Duration) {
+    if outage > run_length / 2 {
         context.doubts().insert(format!(
             "no request succeeded for {} s, which is most of the run. If followers are slow to \
              catch up, lower --rate or make the run longer",
             outage.as_secs()
         ));
     }
-    if !agreed {
-        let within = context.settings.agree_within.as_secs();
-        warnings
-            .push(format!("its servers did not converge within {within} s of the last operation"));
+}
+
+/// Records the last events, and returns the history. Only a complete run gets the event `End`.
+async fn end_history(context: &RunContext, tasks: &mut Tasks, end: &RunEnd) -> Vec<HistoryEvent> {
+    // One more tick records a stall that may have caused a failure.
+    tasks.stop_ticks().await;
+    context.tick();
+
+    if let RunEnd::Completed { .. } = end {
+        context.recorder.nemesis(Operation::End);
     }
-    Ok(warnings)
+    context.recorder.take()
+}
+
+fn create_header(
+    context: &RunContext,
+    system: &dyn System,
+    plan: &FaultPlan,
+    schedule: &Schedule,
+) -> Header {
+    Header {
+        format: HISTORY_FORMAT,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        system: system.name().to_owned(),
+        seed: plan.seed,
+        nodes: context.running.nodes(),
+        regions: plan.regions(),
+        schedule: schedule.hash(),
+        concurrency: RunClients::count(context, system.capabilities()) as u64,
+    }
+}
+
+/// Shuts the system down cleanly. That is impossible if a task has not ended in time and still has
+/// the context. The nodes are then killed when that task drops the context.
+async fn stop_system(context: Arc<RunContext>) -> anyhow::Result<()> {
+    match Arc::into_inner(context) {
+        Some(context) => context.running.stop().await,
+        None => Ok(()),
+    }
 }
 
 /// Returns when `stop` becomes true. Never returns if nobody can change it any more.

@@ -1,5 +1,9 @@
-//! Verifies that partitions are real: every node probes all its links, and the results are compared
-//! with the active faults.
+//! Verifies that partitions are real. A guarantee that held during a partition proves nothing if
+//! the partition never took effect.
+//!
+//! After a partition has begun or ended, every node *probes* its links: it tries to reach each
+//! peer. The results are compared with what the active faults should allow. Links may take a while
+//! to change, so the probes are repeated until they match or the time is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,97 +13,142 @@ use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::run::workload::context::RunContext;
-use crate::run::workload::observer::at_all;
+use crate::run::workload::observer::on_live_nodes;
 use crate::shared::faults::actions::DirectedLink;
 use crate::shared::faults::active::ActiveFaults;
 use crate::shared::history::Operation;
 use crate::shared::system::Reach;
 
-/// How long one node may take to probe its links. Nodes are busy, and a blocked link has to time
-/// out.
+/// The time that one node may take to probe its links. Nodes are busy, and a blocked link has to
+/// time out.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long links may take to change. After a partition, nodes have much to exchange.
+/// The time that links may take to change. After a partition, nodes have much to exchange.
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
+/// The pause between two rounds of probes.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How a partition behaved until the probes confirmed it.
+/// The behaviour of a partition until the probes confirmed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbedPartition {
+    /// No probe crossed the partition.
     Held,
     /// An earlier probe crossed the partition, so the partition is certain only from now on.
     Leaked,
 }
 
-/// Probes all links until they match the active faults, or until shortly after `until`. `cut` lists
-/// the links that were just blocked. The error lists the remaining differences.
+/// The result of each live node's probes.
+type ProbeResults = BTreeMap<NodeId, anyhow::Result<Reach>>;
+
+/// Probes all links until they match the active faults, or until shortly after `until`, and records
+/// the last results. `partition` lists the links that were just blocked. The error describes the
+/// remaining differences.
 pub async fn probe(
     run: &Arc<RunContext>,
     partition: &[DirectedLink],
     until: Option<Instant>,
 ) -> Result<ProbedPartition, String> {
+    let change_deadline = Instant::now() + CHANGE_TIMEOUT;
+    let deadline = until.unwrap_or(change_deadline).min(change_deadline);
     let mut probed = ProbedPartition::Held;
-    let latest = Instant::now() + CHANGE_TIMEOUT;
-    let end = until.map_or(latest, |until| until.min(latest));
     loop {
         let active = run.active_faults().clone();
-        let try_links = |run: Arc<RunContext>, node| async move {
-            run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await
-        };
-        let responses = at_all(run, try_links).await;
-        if responses
-            .iter()
-            .any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(partition, *node, reach)))
-        {
+        let results = on_live_nodes(run, probe_links).await;
+        if has_leaked(partition, &results) {
             probed = ProbedPartition::Leaked;
         }
+
+        // If another fault began or ended meanwhile, the results cannot be compared with anything.
+        // If that fault is a partition, its own probes will cover all links.
         if *run.active_faults() != active {
-            // Another fault began or ended, and its own probe will cover all links.
-            if Instant::now() >= latest {
+            if Instant::now() >= change_deadline {
                 return Ok(probed);
             }
             continue;
         }
-        let differences = responses.iter().filter_map(|(node, reach)| match reach {
-            Ok(reach) => difference(&active, *node, reach),
-            Err(error) => Some(format!("node {node} did not probe its links: {error:#}")),
-        });
-        let differences = differences.collect::<Vec<_>>();
-        if differences.is_empty() || Instant::now() >= end {
-            let reached = responses.into_iter().filter_map(|(node, reach)| {
-                let reach = reach.ok()?;
-                Some((node, reach.fully.union(&reach.partly).copied().collect()))
-            });
-            let reached = reached.collect::<BTreeMap<_, _>>();
-            run.recorder.nemesis(Operation::Probe { reached, as_intended: differences.is_empty() });
-            return if differences.is_empty() { Ok(probed) } else { Err(differences.join("; ")) };
+
+        let differences = differences(&active, &results);
+        let as_intended = differences.is_empty();
+        if as_intended || Instant::now() >= deadline {
+            let reached = reached_peers(&results);
+            run.recorder.nemesis(Operation::Probe { reached, as_intended });
+            return if as_intended { Ok(probed) } else { Err(differences.join("; ")) };
         }
-        sleep(Duration::from_millis(50)).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Returns whether a node's probe got through one of these links.
-fn crosses(partition: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
-    let mut heard_by =
-        reach.fully.iter().chain(&reach.partly).chain(reach.heard_by.iter().flatten());
-    heard_by.any(|peer| partition.contains(&(node, *peer)))
+async fn probe_links(run: Arc<RunContext>, node: NodeId) -> anyhow::Result<Reach> {
+    run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await
+}
+
+/// Returns true if some probe got through a link of the partition, even without a response.
+fn has_leaked(partition: &[DirectedLink], results: &ProbeResults) -> bool {
+    for (node, result) in results {
+        let Ok(reach) = result else { continue };
+        let responded = reach.fully.union(&reach.partly);
+        let received = reach.heard_by.iter().flatten();
+        if responded.chain(received).any(|peer| partition.contains(&(*node, *peer))) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Describes each node whose probes failed or do not match the active faults.
+fn differences(active: &ActiveFaults, results: &ProbeResults) -> Vec<String> {
+    let mut differences = Vec::new();
+    for (node, result) in results {
+        match result {
+            Ok(reach) => differences.extend(difference(active, *node, reach)),
+            Err(error) => {
+                differences.push(format!("node {node} did not probe its links: {error:#}"));
+            }
+        }
+    }
+    differences
 }
 
 /// Compares the peers that a node reaches with those that it should reach.
 fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<String> {
-    // A probe of a stopped node, or over a lossy or slow link, may either succeed or fail.
-    let counts = |peer: &NodeId| active.is_up(*peer) && active.has_no_loss_or_delay(node, *peer);
-    let counted =
-        |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
-    let fully = counted(&reach.fully);
-    let partly = counted(&reach.partly);
-    let wanted = counted(&active.reach(node));
+    let fully = predictable_peers(active, node, &reach.fully);
+    let partly = predictable_peers(active, node, &reach.partly);
+    let wanted = predictable_peers(active, node, &active.reach(node));
     if !partly.is_empty() || fully != wanted {
         return Some(format!(
             "node {node} reaches {fully:?} fully and {partly:?} partly, but should reach {wanted:?}"
         ));
     }
-    let heard_by = counted(reach.heard_by.as_ref()?);
-    let wanted = counted(&active.heard_by(node));
-    (heard_by != wanted).then(|| {
-        format!("node {node} can send to {heard_by:?}, but should be able to send to {wanted:?}")
-    })
+
+    // A missing response does not show which direction is blocked. That matters in a one-way
+    // partition, so the directions are compared too if the system reports them.
+    let heard_by = predictable_peers(active, node, reach.heard_by.as_ref()?);
+    let wanted = predictable_peers(active, node, &active.heard_by(node));
+    if heard_by != wanted {
+        return Some(format!(
+            "node {node} can send to {heard_by:?}, but should be able to send to {wanted:?}"
+        ));
+    }
+    None
+}
+
+/// Leaves out the peers for which a probe may either succeed or fail: those that are stopped, and
+/// those behind a lossy or slow link.
+fn predictable_peers(
+    active: &ActiveFaults,
+    node: NodeId,
+    peers: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let peers = peers.iter().copied();
+    peers.filter(|peer| active.is_up(*peer) && active.has_no_loss_or_delay(node, *peer)).collect()
+}
+
+/// Returns the peers that responded to each node over at least one connection.
+fn reached_peers(results: &ProbeResults) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
+    let mut reached = BTreeMap::new();
+    for (node, result) in results {
+        if let Ok(reach) = result {
+            reached.insert(*node, reach.fully.union(&reach.partly).copied().collect());
+        }
+    }
+    reached
 }

@@ -1,369 +1,356 @@
-//! The part of the workload that is planned around the faults. Each operation has a node and a
-//! time.
+//! The part of the workload that is planned around the faults. Random operations rarely hit the
+//! same name on both sides of a partition at the right time, so this file arranges such cases. It
+//! only decides which node does what and when. The clients take the operations from the [`Agenda`].
 //!
-//! *Contested names* are new names that `alice` and `bob` register on the two sides of a partition
-//! as it begins. They read them during the fault and after it, and otherwise leave them alone.
-//! Every second name is under a lease that is kept alive beyond the fault, so that its owner can be
-//! notified of its loss.
+//! *Contested names* look for split brain. They are new names that `alice` and `bob` register on
+//! the two sides of a partition as it begins. They read them during the fault and after it, and
+//! otherwise leave them alone. Every second name is under a lease that is kept alive beyond the
+//! fault, so that its owner can be notified of its loss.
 //!
 //! *Kept names* are three names that are registered before a fault. During the fault, one is
 //! released in the minority, one is released in the majority, and one stays registered. They are
 //! never registered again, so a name that reappears was resurrected, and a missing name was lost.
+//!
+//! *Short leases* are kept alive at each node from before a fault until well into it. They expose a
+//! node that acknowledges keep-alives that it cannot honour.
+//!
+//! All times are measured from the start of the run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use quorate_api::NodeId;
 
+use super::agenda::{Agenda, RETRY_AFTER};
+use crate::plan::fault_plan::FaultPlan;
 use crate::shared::conventions::CONTESTED;
 use crate::shared::faults::active::ActiveFaults;
 use crate::shared::faults::schedule::Fault;
-use crate::shared::history::{KeepAliveResult, Operation, RegisterResult, Side};
-use crate::shared::system::{Capabilities, Completion};
+use crate::shared::history::{Operation, Side};
+use crate::shared::system::Capabilities;
 
 /// Time between the two registrations of a contested name. It ensures that the first owner cannot
 /// know of the second, even in a one-way partition.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// Number of names that are registered before each fault. The report relies on their spelling: see
+/// Time from one contested name of a partition to the next.
+const STAGGER: Duration = Duration::from_millis(50);
+/// The times at which a contested name is read during a fault, in percent of the fault's length.
+const CONTESTED_READS_PERCENT: [u32; 2] = [45, 80];
+/// The times at which a contested name is read after the end of a fault.
+const CONTESTED_READS_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
+const CONTESTED_LEASE_TTL_MS: u64 = 3_000;
+const CONTESTED_LEASE_PERIOD: Duration = Duration::from_millis(600);
+/// The time for which the lease of a contested name is kept alive after the end of the fault.
+const CONTESTED_LEASE_AFTER: Duration = Duration::from_millis(3_000);
+
+/// The endings of a fault's kept names. The report relies on their spelling: see
 /// [`FIRST_KEPT`](crate::shared::conventions::FIRST_KEPT).
-const KEPT: usize = 3;
-/// TTL of the lease that every other contested name has. The lease outlives the fault.
-const LEASE_TTL_MS: u64 = 3_000;
-const KEEP_PERIOD: Duration = Duration::from_millis(600);
-const KEPT_AFTER: Duration = Duration::from_millis(3_000);
-/// TTL of the short lease that each node's client keeps alive while a fault begins.
+const KEPT_SUFFIXES: [char; 3] = ['a', 'b', 'c'];
+/// The time at which kept names are released, in percent of the fault's length.
+const KEPT_RELEASE_PERCENT: u32 = 30;
+/// The time at which a kept name is read after the end of a fault.
+const KEPT_READ_AFTER: Duration = Duration::from_millis(1_500);
+
 const SHORT_LEASE_TTL_MS: u64 = 1_000;
 const SHORT_LEASE_PERIOD: Duration = Duration::from_millis(250);
+/// The time for which a short lease is kept alive.
 const SHORT_LEASE_TIME: Duration = Duration::from_millis(4_000);
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The duration that the plan assumes for a permanent fault.
-const LASTING: Duration = Duration::from_secs(3);
-/// Maximum number of retries of a contested registration after an unknown outcome.
-const UNKNOWN_MAX: u32 = 1;
 
-/// The planned operations. All times are measured from the start of the run.
+/// Kept names and short leases begin at most this long before their fault.
+const LEAD_TIME_MAX: Duration = Duration::from_millis(1_200);
+/// The length that is assumed for a permanent fault.
+const PERMANENT_LENGTH: Duration = Duration::from_secs(3);
+/// A read is dropped if its client has been busy for this long after the read's time.
+const READ_WINDOW: Duration = Duration::from_secs(2);
+
 pub struct Contest {
+    pub agenda: Agenda,
     nodes: Vec<NodeId>,
-    due: BTreeMap<NodeId, Vec<PlannedCall>>,
-    tokens: BTreeMap<String, String>,
-    /// Contested names by fault, with the two nodes that register them.
-    contested: BTreeMap<u64, Vec<(String, [NodeId; 2])>>,
-    kept: BTreeMap<u64, Vec<String>>,
-    partitions: usize,
-    used: BTreeSet<String>,
     capabilities: Capabilities,
-    /// Ids of the lost conflicts that were reported to each lease, for the next keep-alive.
-    seen: BTreeMap<String, Vec<String>>,
+    /// The contested names of each fault, by its id.
+    contested: BTreeMap<u64, Vec<ContestedName>>,
+    /// The kept names of each fault, by its id.
+    kept: BTreeMap<u64, Vec<String>>,
+    /// The number of faults so far that had contested names.
+    partitions: usize,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub struct PlannedCall {
-    pub operation: Operation,
-    at: Duration,
-    /// The time after which the operation is no longer sent or retried.
-    until: Duration,
-    unknown: u32,
+#[derive(Clone)]
+struct ContestedName {
+    name: String,
+    nodes: OwnerNodes,
 }
 
-/// The kind of planned operation that a client performs.
-///
-/// Reads have their own client. An isolated leader lets every write time out, so reads that waited
-/// behind those writes would never reach the node that is most likely to return a stale value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PlannedKind {
-    Reads,
-    Writes,
+/// The nodes at which the two owners register a name. Alice's writes cannot reach Bob's node.
+#[derive(Clone, Copy)]
+struct OwnerNodes {
+    alice: NodeId,
+    bob: NodeId,
 }
 
-/// Time of a fault, as far as it is known in advance.
-#[derive(Clone, Copy, Debug)]
-pub struct ExpectedFault {
-    pub id: u64,
-    pub at: Duration,
-    /// The time at which the previous fault ends.
-    pub calm_since: Duration,
+/// A lease with a single name, and the times of its keep-alives.
+struct PlannedLease {
+    id: String,
+    ttl_ms: u64,
+    keep_alive_period: Duration,
+    keep_alive_until: Duration,
 }
 
 impl Contest {
-    pub fn new(nodes: Vec<NodeId>, capabilities: Capabilities, ahead: &[ExpectedFault]) -> Self {
-        let mut contest = Self {
-            nodes,
-            due: BTreeMap::new(),
-            tokens: BTreeMap::new(),
-            contested: BTreeMap::new(),
-            kept: BTreeMap::new(),
-            partitions: 0,
-            used: BTreeSet::new(),
-            capabilities,
-            seen: BTreeMap::new(),
-        };
-        for fault in ahead {
-            let before =
-                (fault.at.saturating_sub(fault.calm_since) / 2).min(Duration::from_millis(1_200));
-            let names =
-                (0..KEPT).map(|k| format!("kept-{}-{}", fault.id, suffix(k))).collect::<Vec<_>>();
-            for (k, name) in names.iter().enumerate() {
-                let node = contest.nodes[(fault.id as usize + k) % contest.nodes.len()];
-                let until = fault.at.saturating_sub(before / 3);
-                contest.plan_registration(node, name, "carol", fault.at - before, until);
+    /// Plans the operations that come before each fault of the plan.
+    pub fn for_plan(nodes: Vec<NodeId>, capabilities: Capabilities, plan: &FaultPlan) -> Self {
+        // Contests are about names. Without nodes, nothing is planned later either.
+        if !capabilities.names {
+            return Self::new(Vec::new(), capabilities);
+        }
+
+        let mut contest = Self::new(nodes, capabilities);
+        let mut calm_since = Duration::ZERO;
+        for step in &plan.faults {
+            // A fault with several steps is prepared only once, before its first step.
+            if step.group == step.id {
+                contest.prepare_for(step, calm_since);
             }
-            contest.kept.insert(fault.id, names);
-            if capabilities.leases {
-                for node in contest.nodes.clone() {
-                    contest.plan_short_lease(fault.id, node, fault.at - before);
-                }
-            }
+            calm_since = calm_since.max(step.until().unwrap_or(step.at()));
         }
         contest
     }
 
-    pub fn used(&self) -> &BTreeSet<String> {
-        &self.used
+    fn new(nodes: Vec<NodeId>, capabilities: Capabilities) -> Self {
+        Self {
+            agenda: Agenda::default(),
+            nodes,
+            capabilities,
+            contested: BTreeMap::new(),
+            kept: BTreeMap::new(),
+            partitions: 0,
+        }
     }
 
-    /// Plans the operations for a fault that has just begun.
-    pub fn began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
-        let on = |wanted: Side| {
-            self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted)
-        };
-        let few = on(Side::Minority).collect::<Vec<_>>();
-        let many = on(Side::Majority).collect::<Vec<_>>();
-        // A fault that began late lasts as long as planned.
-        let lasts = |until_ms: u64| Duration::from_millis(until_ms.saturating_sub(fault.at_ms));
-        let lasts = fault.until_ms.map_or(LASTING, lasts);
-        let end = now + lasts;
-        let last = now + lasts.saturating_sub(RETRY_AFTER).max(lasts / 2);
-        let part = |percent: u32| now + lasts * percent / 100;
-        let choices = self.partitions * CONTESTED.len()..;
-        let pairs = choices
-            .take(CONTESTED.len())
-            .map_while(|k| self.partitioned_pair(active, k))
-            .collect::<Vec<_>>();
-        self.partitions += usize::from(!pairs.is_empty());
-        for (k, pair) in pairs.into_iter().enumerate() {
-            let name = match self.partitions {
-                1 => CONTESTED[k].to_owned(),
-                nth => format!("{}-{nth}", CONTESTED[k]),
-            };
-            let [alice, bob] = pair;
-            // If the partition blocks both directions, vary who goes first, so that each side wins
-            // sometimes.
-            let bob_first = k >= 2 && !active.audience(bob).contains(&alice);
-            for (node, owner, is_first) in [(alice, "alice", !bob_first), (bob, "bob", bob_first)] {
-                let at = now
-                    + Duration::from_millis(50) * k as u32
-                    + if is_first { Duration::ZERO } else { HEAD_START };
-                match k % 2 == 1 && self.capabilities.leases {
-                    true => self.plan_registration_under_lease(node, &name, owner, at, last, end),
-                    false => self.plan_registration(node, &name, owner, at, last),
-                }
-                self.plan_read(node, &name, part(45));
-                self.plan_read(node, &name, part(80));
-            }
-            self.contested.entry(fault.id).or_default().push((name, pair));
+    /// Plans the kept names and the short leases of a fault. The previous fault ends at
+    /// `calm_since`, and the first half of the calm is left for recovery.
+    fn prepare_for(&mut self, fault: &Fault, calm_since: Duration) {
+        let lead_time = (fault.at().saturating_sub(calm_since) / 2).min(LEAD_TIME_MAX);
+        let at = fault.at() - lead_time;
+
+        // Retries stop early, so that the registrations are over when the fault begins.
+        let until = fault.at() - lead_time / 3;
+        let names = KEPT_SUFFIXES.map(|suffix| format!("kept-{}-{suffix}", fault.id));
+        for (index, name) in names.iter().enumerate() {
+            let node = in_turn(&self.nodes, fault.id as usize + index);
+            self.agenda.add(node, registration(name, "carol", None), at..=until);
         }
-        let enders = [few.first().or(many.last()), many.first()];
-        for (name, node) in
-            self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().zip(enders)
-        {
-            if let (Some(node), Some(token)) = (node, self.tokens.get(&name)) {
-                let operation =
-                    Operation::Unregister { name, token: Some(token.clone()), result: None };
-                self.plan(*node, operation, part(30), last);
+        self.kept.insert(fault.id, names.to_vec());
+
+        if self.capabilities.leases {
+            for node in self.nodes.clone() {
+                let name = format!("session-{}-{node}", fault.id);
+                let lease = PlannedLease {
+                    id: name.clone(),
+                    ttl_ms: SHORT_LEASE_TTL_MS,
+                    keep_alive_period: SHORT_LEASE_PERIOD,
+                    keep_alive_until: at + SHORT_LEASE_TIME,
+                };
+                self.plan_under_lease(node, &name, "holder", lease, at..=at + SHORT_LEASE_PERIOD);
             }
         }
+    }
+
+    /// Plans the operations during a fault that has just begun.
+    pub fn on_fault_began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
+        let times = FaultTimes::new(fault, now);
+        self.plan_contested_names(fault.id, active, times);
+        self.plan_releases(fault.id, active, times);
     }
 
     /// Plans the reads that follow the end of a fault.
-    pub fn ended(&mut self, fault: &Fault, now: Duration) {
-        for (name, pair) in self.contested.get(&fault.id).cloned().unwrap_or_default() {
-            for node in pair {
-                self.plan_read(node, &name, now + Duration::from_millis(1_000));
-                self.plan_read(node, &name, now + Duration::from_millis(2_000));
+    pub fn on_fault_ended(&mut self, fault: &Fault, now: Duration) {
+        let contested = self.contested.get(&fault.id).cloned().unwrap_or_default();
+        for ContestedName { name, nodes } in contested {
+            for node in [nodes.alice, nodes.bob] {
+                for delay in CONTESTED_READS_AFTER {
+                    self.plan_read(node, &name, now + delay);
+                }
             }
         }
-        for (k, name) in
-            self.kept.get(&fault.id).cloned().unwrap_or_default().into_iter().enumerate()
-        {
-            let node = self.nodes[k % self.nodes.len()];
-            self.plan_read(node, &name, now + Duration::from_millis(1_500));
+
+        let kept = self.kept.get(&fault.id).cloned().unwrap_or_default();
+        for (index, name) in kept.iter().enumerate() {
+            self.plan_read(in_turn(&self.nodes, index), name, now + KEPT_READ_AFTER);
         }
     }
 
-    /// Returns a planned operation that is due. Pass its result to [`learn`](Self::learn).
-    pub fn next(&mut self, node: NodeId, kind: PlannedKind, now: Duration) -> Option<PlannedCall> {
-        let due = self.due.get_mut(&node)?;
-        due.retain(|planned| planned.until >= now);
-        let of_kind = (0..due.len())
-            .filter(|at| due[*at].operation.is_read() == (kind == PlannedKind::Reads));
-        let first = of_kind.filter(|at| due[*at].at <= now).min_by_key(|at| due[*at].at)?;
-        let mut planned = due.remove(first);
-        if let Operation::KeepAlive { lease, seen, .. } = &mut planned.operation {
-            seen.extend(self.seen.get(lease).into_iter().flatten().cloned());
+    /// Plans the contested names of a fault, if the active faults partition the nodes.
+    fn plan_contested_names(&mut self, fault: u64, active: &ActiveFaults, times: FaultTimes) {
+        // The turns continue from one partition to the next, so that the nodes vary.
+        let first_turn = self.partitions * CONTESTED.len();
+        let partition = self.partitions + 1;
+
+        for (index, base_name) in CONTESTED.into_iter().enumerate() {
+            let Some(nodes) = self.choose_nodes(active, first_turn + index) else { return };
+            self.partitions = partition;
+
+            let name = match partition {
+                1 => base_name.to_owned(),
+                _ => format!("{base_name}-{partition}"),
+            };
+            let contested = ContestedName { name, nodes };
+            self.plan_contest(&contested, index, active, times);
+            self.contested.entry(fault).or_default().push(contested);
         }
-        if let Operation::Register { name, .. }
-        | Operation::Whereis { name, .. }
-        | Operation::Unregister { name, .. } = &planned.operation
-        {
-            self.used.insert(name.clone());
-        }
-        Some(planned)
     }
 
-    pub fn learn(
+    /// Plans both registrations of a contested name, and the reads during the fault. The four names
+    /// of a partition differ by `index`: names 1 and 3 have leases, and Bob is first for 2 and 3.
+    fn plan_contest(
         &mut self,
-        node: NodeId,
-        planned: PlannedCall,
-        completion: &Completion,
-        now: Duration,
+        contested: &ContestedName,
+        index: usize,
+        active: &ActiveFaults,
+        times: FaultTimes,
     ) {
-        let again = now + RETRY_AFTER;
-        match (planned.operation, completion) {
-            (
-                _,
-                Completion::Ok(Operation::Register {
-                    name,
-                    result: Some(RegisterResult::Granted { token, .. }),
-                    ..
-                }),
-            ) => {
-                self.tokens.insert(name.clone(), token.clone());
+        let name = &contested.name;
+        let OwnerNodes { alice, bob } = contested.nodes;
+        let has_lease = index % 2 == 1 && self.capabilities.leases;
+
+        // The order varies, so that each side wins sometimes. But in a one-way partition, Alice
+        // would learn of Bob's registration, so she has to be first.
+        let is_bob_first = index >= 2 && !active.audience(bob).contains(&alice);
+        let first_owner = if is_bob_first { "bob" } else { "alice" };
+        let first_at = times.began + STAGGER * index as u32;
+
+        for (node, owner) in [(alice, "alice"), (bob, "bob")] {
+            let at = if owner == first_owner { first_at } else { first_at + HEAD_START };
+            let window = at..=times.last_attempt();
+            if has_lease {
+                let lease = PlannedLease {
+                    id: format!("{name}-{owner}"),
+                    ttl_ms: CONTESTED_LEASE_TTL_MS,
+                    keep_alive_period: CONTESTED_LEASE_PERIOD,
+                    keep_alive_until: times.end() + CONTESTED_LEASE_AFTER,
+                };
+                self.plan_under_lease(node, name, owner, lease, window);
+            } else {
+                self.agenda.add(node, registration(name, owner, None), window);
             }
-            (
-                Operation::KeepAlive { lease, .. },
-                Completion::Ok(Operation::KeepAlive {
-                    result: Some(KeepAliveResult::Alive { lost, .. }),
-                    ..
-                }),
-            ) => {
-                self.seen
-                    .entry(lease)
-                    .or_default()
-                    .extend(lost.iter().map(|record| record.id.clone()));
+
+            for percent in CONTESTED_READS_PERCENT {
+                self.plan_read(node, name, times.at_percent(percent));
             }
-            (operation @ Operation::CreateLease { .. }, Completion::Fail(_)) => {
-                self.plan_after(node, operation, again, planned.until, planned.unknown);
-            }
-            (
-                operation @ Operation::Register { .. },
-                Completion::Fail(_)
-                | Completion::Ok(Operation::Register {
-                    result: Some(RegisterResult::NoLease), ..
-                }),
-            ) => self.plan_after(node, operation, again, planned.until, planned.unknown),
-            // Each lease has exactly one owner, so this cannot be retried under another owner.
-            (Operation::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
-            // The retry uses another owner, so that the history shows which attempt took effect.
-            (Operation::Register { name, owner, .. }, Completion::Info(_))
-                if planned.unknown < UNKNOWN_MAX =>
+        }
+    }
+
+    /// Chooses a node on the smallest side for Alice, and for Bob a node on the largest side that
+    /// her writes cannot reach. Returns `None` if there is no partition.
+    ///
+    /// Sides may overlap, so a node's side is its *audience*: the nodes that its writes spread to.
+    fn choose_nodes(&self, active: &ActiveFaults, turn: usize) -> Option<OwnerNodes> {
+        let side_size = |node: &NodeId| active.audience(*node).len();
+        let mut live = self.nodes.clone();
+        live.retain(|node| active.is_up(*node));
+
+        let smallest = live.iter().map(side_size).min()?;
+        let mut for_alice = live.clone();
+        for_alice.retain(|node| side_size(node) == smallest);
+        let alice = in_turn(&for_alice, turn);
+
+        let audience = active.audience(alice);
+        let mut for_bob = live;
+        for_bob.retain(|node| !audience.contains(node));
+        let largest = for_bob.iter().map(side_size).max()?;
+        for_bob.retain(|node| side_size(node) == largest);
+        Some(OwnerNodes { alice, bob: in_turn(&for_bob, turn) })
+    }
+
+    /// Plans the release of a fault's first kept name in the minority, and of the second in the
+    /// majority. If there is no minority, both are released in the majority.
+    fn plan_releases(&mut self, fault: u64, active: &ActiveFaults, times: FaultTimes) {
+        let Some(names) = self.kept.get(&fault) else { return };
+        let minority = self.nodes_on(Side::Minority, active);
+        let majority = self.nodes_on(Side::Majority, active);
+        let releasing_nodes = [minority.first().or(majority.last()), majority.first()];
+
+        for (name, node) in names.iter().zip(releasing_nodes) {
+            // A name without a fencing token is not known to be registered.
+            if let Some(&node) = node
+                && let Some(token) = self.agenda.token_of(name)
             {
-                let operation =
-                    registration(&name, &format!("{owner}-{}", planned.unknown + 2), None);
-                self.plan_after(node, operation, again, planned.until, planned.unknown + 1);
+                let release =
+                    Operation::Unregister { name: name.clone(), token: Some(token), result: None };
+                let window = times.at_percent(KEPT_RELEASE_PERCENT)..=times.last_attempt();
+                self.agenda.add(node, release, window);
             }
-            (operation @ Operation::Unregister { .. }, Completion::Fail(_)) => {
-                self.plan_after(node, operation, again, planned.until, planned.unknown);
-            }
-            _ => {}
         }
     }
 
-    /// Chooses a node on the smallest side, and a node on the largest side that the first node's
-    /// writes cannot reach. Returns `None` if there is no partition.
-    fn partitioned_pair(&self, active: &ActiveFaults, k: usize) -> Option<[NodeId; 2]> {
-        let audience = |node: &NodeId| active.audience(*node).len();
-        let up = self.nodes.iter().copied().filter(|node| active.is_up(*node)).collect::<Vec<_>>();
-        let least = up.iter().map(audience).min()?;
-        let small = up.iter().copied().filter(|node| audience(node) == least).collect::<Vec<_>>();
-        let first = small[k % small.len()];
-        let known = active.audience(first);
-        let others = up.into_iter().filter(|node| !known.contains(node)).collect::<Vec<_>>();
-        let most = others.iter().map(audience).max()?;
-        let large = others.into_iter().filter(|node| audience(node) == most).collect::<Vec<_>>();
-        Some([first, large[k % large.len()]])
+    fn nodes_on(&self, side: Side, active: &ActiveFaults) -> Vec<NodeId> {
+        self.nodes.iter().copied().filter(|node| active.side(*node) == side).collect()
     }
 
-    fn plan_registration(
+    /// Plans the creation of a lease and a registration under it within `window`, and then the
+    /// lease's keep-alives.
+    fn plan_under_lease(
         &mut self,
         node: NodeId,
         name: &str,
         owner: &str,
-        at: Duration,
-        until: Duration,
+        lease: PlannedLease,
+        window: RangeInclusive<Duration>,
     ) {
-        self.plan(node, registration(name, owner, None), at, until);
-    }
+        let PlannedLease { id, ttl_ms, keep_alive_period, keep_alive_until } = lease;
+        let (at, until) = window.into_inner();
 
-    /// Registers a name under a lease that is kept alive beyond the fault, so that its owner can be
-    /// notified of its loss.
-    fn plan_registration_under_lease(
-        &mut self,
-        node: NodeId,
-        name: &str,
-        owner: &str,
-        at: Duration,
-        until: Duration,
-        healed: Duration,
-    ) {
-        let lease = format!("{name}-{owner}");
-        let create =
-            Operation::CreateLease { lease: lease.clone(), ttl_ms: LEASE_TTL_MS, result: None };
-        self.plan(node, create, at, until);
-        self.plan(
-            node,
-            registration(name, owner, Some(&lease)),
-            at + Duration::from_millis(1),
-            until,
-        );
-        let mut keep_at = at + KEEP_PERIOD;
-        while keep_at < healed + KEPT_AFTER {
-            let operation =
-                Operation::KeepAlive { lease: lease.clone(), seen: Vec::new(), result: None };
-            self.plan(node, operation, keep_at, keep_at + KEEP_PERIOD);
-            keep_at += KEEP_PERIOD;
-        }
-    }
+        // One client sends both operations, in the order of their times.
+        let create = Operation::CreateLease { lease: id.clone(), ttl_ms, result: None };
+        self.agenda.add(node, create, at..=until);
+        let just_after = at + Duration::from_millis(1);
+        self.agenda.add(node, registration(name, owner, Some(&id)), just_after..=until);
 
-    /// Registers a name under a short lease, which is kept alive at one node from before the fault
-    /// until well into it. This exposes a node that acknowledges keep-alives that it cannot honour.
-    fn plan_short_lease(&mut self, fault: u64, node: NodeId, at: Duration) {
-        let name = format!("session-{fault}-{node}");
-        let until = at + SHORT_LEASE_TIME;
-        let create = Operation::CreateLease {
-            lease: name.clone(),
-            ttl_ms: SHORT_LEASE_TTL_MS,
-            result: None,
-        };
-        self.plan(node, create, at, at + SHORT_LEASE_PERIOD);
-        let operation = registration(&name, "holder", Some(&name));
-        self.plan(node, operation, at + Duration::from_millis(1), at + SHORT_LEASE_PERIOD);
-        let mut keep_at = at + SHORT_LEASE_PERIOD;
-        while keep_at < until {
-            let operation =
-                Operation::KeepAlive { lease: name.clone(), seen: Vec::new(), result: None };
-            self.plan(node, operation, keep_at, keep_at + SHORT_LEASE_PERIOD);
-            keep_at += SHORT_LEASE_PERIOD;
+        // A keep-alive that is late is dropped when the next one is due.
+        let mut due = at + keep_alive_period;
+        while due < keep_alive_until {
+            let keep_alive =
+                Operation::KeepAlive { lease: id.clone(), seen: Vec::new(), result: None };
+            self.agenda.add(node, keep_alive, due..=due + keep_alive_period);
+            due += keep_alive_period;
         }
     }
 
     fn plan_read(&mut self, node: NodeId, name: &str, at: Duration) {
-        let operation = Operation::Whereis { name: name.to_owned(), result: None };
-        self.plan(node, operation, at, at + Duration::from_secs(2));
+        let read = Operation::Whereis { name: name.to_owned(), result: None };
+        self.agenda.add(node, read, at..=at + READ_WINDOW);
+    }
+}
+
+/// The actual times of a fault. A fault that began late lasts as long as planned.
+#[derive(Clone, Copy)]
+struct FaultTimes {
+    began: Duration,
+    length: Duration,
+}
+
+impl FaultTimes {
+    fn new(fault: &Fault, began: Duration) -> Self {
+        let length = match fault.until() {
+            Some(until) => until.saturating_sub(fault.at()),
+            None => PERMANENT_LENGTH,
+        };
+        Self { began, length }
     }
 
-    fn plan(&mut self, node: NodeId, operation: Operation, at: Duration, until: Duration) {
-        self.plan_after(node, operation, at, until, 0);
+    fn at_percent(self, percent: u32) -> Duration {
+        self.began + self.length * percent / 100
     }
 
-    fn plan_after(
-        &mut self,
-        node: NodeId,
-        operation: Operation,
-        at: Duration,
-        until: Duration,
-        unknown: u32,
-    ) {
-        self.due.entry(node).or_default().push(PlannedCall { operation, at, until, unknown });
+    fn end(self) -> Duration {
+        self.began + self.length
+    }
+
+    /// Returns the last time at which a write may be sent. That is shortly before the end, so that
+    /// the write still meets the fault, but not before the middle of a short fault.
+    fn last_attempt(self) -> Duration {
+        self.began + self.length.saturating_sub(RETRY_AFTER).max(self.length / 2)
     }
 }
 
@@ -378,17 +365,21 @@ fn registration(name: &str, owner: &str, lease: Option<&str>) -> Operation {
     }
 }
 
-fn suffix(k: usize) -> char {
-    char::from(b'a' + u8::try_from(k).unwrap_or(25).min(25))
+/// Returns the node whose turn it is, in a round robin.
+fn in_turn(nodes: &[NodeId], turn: usize) -> NodeId {
+    nodes[turn % nodes.len()]
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
-    use crate::plan::fault_plan::FaultPlan;
+    use crate::run::workload::agenda::{PlannedCall, PlannedKind};
     use crate::shared::faults::actions::Partition;
     use crate::shared::faults::kinds::{FaultKind, FaultKinds};
-    use crate::shared::history::FailureCause;
+    use crate::shared::history::{FailureCause, RegisterResult};
+    use crate::shared::system::Completion;
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -414,17 +405,16 @@ mod tests {
     }
 
     fn contest() -> Contest {
-        Contest::new(
-            vec![1, 2, 3, 4, 5],
-            Capabilities::NAMES,
-            &[ExpectedFault { id: 1, at: ms(2_500), calm_since: ms(0) }],
-        )
+        let (fault, _) = partition();
+        let mut contest = Contest::new(vec![1, 2, 3, 4, 5], Capabilities::NAMES);
+        contest.prepare_for(&fault, ms(0));
+        contest
     }
 
     fn made_until(contest: &mut Contest, now: Duration) -> Vec<(NodeId, PlannedCall)> {
         let mut made = Vec::new();
         for node in 1..=5 {
-            while let Some(planned) = contest.next(node, PlannedKind::Writes, now) {
+            while let Some(planned) = contest.agenda.take_due(node, PlannedKind::Writes, now) {
                 made.push((node, planned));
             }
         }
@@ -436,7 +426,7 @@ mod tests {
         let (fault, active) = partition();
         let mut contest = contest();
         made_until(&mut contest, ms(2_400));
-        contest.began(&fault, &active, ms(2_520));
+        contest.on_fault_began(&fault, &active, ms(2_520));
         let mut sides = BTreeSet::new();
         for (node, planned) in made_until(&mut contest, ms(3_500)) {
             if let Operation::Register { name, owner, .. } = planned.operation {
@@ -452,17 +442,17 @@ mod tests {
     fn a_rejected_registration_is_retried_during_the_fault_and_an_unknown_one_by_another_owner() {
         let (fault, active) = partition();
         let mut contest = contest();
-        contest.began(&fault, &active, ms(2_520));
+        contest.on_fault_began(&fault, &active, ms(2_520));
         let next = |contest: &mut Contest, at| {
-            std::iter::from_fn(|| contest.next(1, PlannedKind::Writes, ms(at))).find(|planned| {
-                match &planned.operation {
+            std::iter::from_fn(|| contest.agenda.take_due(1, PlannedKind::Writes, ms(at))).find(
+                |planned| match &planned.operation {
                     Operation::Register { name, .. } => name == "scheduler",
                     _ => false,
-                }
-            })
+                },
+            )
         };
         let first = next(&mut contest, 2_520).unwrap();
-        contest.learn(
+        contest.agenda.learn(
             1,
             first.clone(),
             &Completion::Fail(FailureCause::Rejected.with("no leader")),
@@ -470,7 +460,7 @@ mod tests {
         );
         let second = next(&mut contest, 3_500).unwrap();
         assert_eq!(second.operation, first.operation);
-        contest.learn(
+        contest.agenda.learn(
             1,
             second,
             &Completion::Info(FailureCause::NoResponse.with("timed out")),
@@ -481,7 +471,7 @@ mod tests {
             matches!(&third.operation, Operation::Register { owner, .. } if owner == "alice-2"),
             "{third:?}"
         );
-        contest.learn(
+        contest.agenda.learn(
             1,
             third,
             &Completion::Fail(FailureCause::Rejected.with("no leader")),
@@ -499,14 +489,14 @@ mod tests {
                 panic!("{planned:?}")
             };
             let result = Some(RegisterResult::granted(format!("{name}'s")));
-            contest.learn(
+            contest.agenda.learn(
                 node,
                 planned,
                 &Completion::Ok(Operation::Register { name, owner, lease: None, result }),
                 ms(1_420),
             );
         }
-        contest.began(&fault, &active, ms(2_520));
+        contest.on_fault_began(&fault, &active, ms(2_520));
         let mut ended = Vec::new();
         for (node, planned) in made_until(&mut contest, ms(4_100)) {
             if let Operation::Unregister { name, token, .. } = planned.operation {
@@ -534,7 +524,7 @@ mod tests {
             let mut moments = begins.chain(ends).collect::<Vec<_>>();
             moments.sort_by_key(|(at, begins, fault)| (*at, *begins, fault.id));
             let mut active = ActiveFaults::new(nodes.clone());
-            let mut contest = Contest::new(nodes.clone(), Capabilities::ALL, &[]);
+            let mut contest = Contest::new(nodes.clone(), Capabilities::ALL);
             for (at, begins, planned) in moments {
                 let fault = planned.aimed_at(seed % 5 + 1, nodes.len());
                 if !begins {
@@ -542,7 +532,7 @@ mod tests {
                     continue;
                 }
                 active.begin(&fault);
-                contest.began(&fault, &active, ms(at));
+                contest.on_fault_began(&fault, &active, ms(at));
                 let up = nodes
                     .iter()
                     .copied()
@@ -555,7 +545,7 @@ mod tests {
                 partitions += 1;
                 let pairs = &contest.contested[&fault.id];
                 assert_eq!(pairs.len(), CONTESTED.len(), "{planned:?}");
-                for (name, [alice, bob]) in pairs {
+                for ContestedName { name, nodes: OwnerNodes { alice, bob } } in pairs {
                     assert!(
                         !active.audience(*alice).contains(bob),
                         "{planned:?}: {name} at {alice} and {bob}"

@@ -1,15 +1,22 @@
-//! State shared by the tasks of one run: the system, history, active faults and workload.
+//! The state that the tasks of one run share, and the run's [`Settings`].
+//!
+//! Clients, observers and faults all run as concurrent tasks. They reach the system under test, the
+//! history and each other through one [`RunContext`]. Every client operation goes through
+//! [`RunContext::call`], which records it.
+//!
+//! The context also detects *stalls*, which are times in which the referee's own machine did not
+//! run. A stall looks like an outage of the system, so it is recorded and not held against it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::contest::Contest;
 use super::generator::Generator;
@@ -24,10 +31,10 @@ use crate::shared::history::{FailureCause, Operation, Process, Side};
 use crate::shared::noticed::{ApplicationHost, Noticed};
 use crate::shared::system::{Capabilities, Completion, Running, SystemClient};
 
-/// How long the referee waits beyond an operation's deadline for the client to return.
+/// The time that the referee waits beyond an operation's deadline for the client to return.
 const MARGIN: Duration = Duration::from_millis(500);
 
-/// How often the referee checks whether it has stalled itself.
+/// The time between two checks for a stall.
 const TICK: Duration = Duration::from_millis(20);
 /// The shortest delay that is recorded as a stall. All time limits tolerate shorter delays.
 const STALL: Duration = Duration::from_millis(100);
@@ -81,6 +88,8 @@ impl Settings {
             Capabilities { leaves: true, .. } => 0.06,
             _ => 0.5,
         };
+
+        // On average, a view lists the entries of half of the run's requests.
         let views = plan.nodes as f64 * plan.length().div_duration_f64(self.view_period);
         let mean_entries_per_rate = entries_per_request * plan.length().as_secs_f64() / 2.0;
 
@@ -90,21 +99,28 @@ impl Settings {
     }
 }
 
+/// The shared state of a run. Times are measured from its creation.
+///
+/// Only `configuration_lock` may be held across an await. The other locks block their thread.
 pub struct RunContext {
+    /// The system under test.
     pub running: Box<dyn Running>,
     pub recorder: Recorder,
     pub settings: Settings,
     pub regions: Regions,
-    /// Held while links or clocks are set.
-    pub turn: tokio::sync::Mutex<()>,
+    /// The reasons why the run cannot count as a pass, even if it shows no violation.
+    doubts: Mutex<BTreeSet<String>>,
+    last_tick: Mutex<Duration>,
+
+    active_faults: Mutex<ActiveFaults>,
+    /// Held while links, clocks or disks are set, so that overlapping faults take turns.
+    pub configuration_lock: tokio::sync::Mutex<()>,
     /// Notified when a fault has taken effect.
     pub fault_began: watch::Sender<()>,
-    active_faults: Mutex<ActiveFaults>,
     /// Chooses the responses that a fault drops.
-    rng: Mutex<Xoshiro256PlusPlus>,
-    dropped: AtomicU64,
-    last_tick: Mutex<Duration>,
-    doubts: Mutex<BTreeSet<String>>,
+    drop_rng: Mutex<Xoshiro256PlusPlus>,
+    dropped_responses: AtomicU64,
+
     generator: Mutex<Generator>,
     contest: Mutex<Contest>,
     throttle: Mutex<Throttle>,
@@ -112,116 +128,118 @@ pub struct RunContext {
     pub immediate_reads: ImmediateReads,
 }
 
+/// A process in the history, and the client that performs its operations.
+///
+/// The checkers assume that a process has at most one operation in flight. An operation with an
+/// unknown outcome stays in flight forever, so the client then continues as a new process.
+pub struct ClientProcess {
+    /// The current number of the process in the history.
+    pub process: u64,
+    /// The number of all clients. It is added to `process` to get a number that nobody else uses.
+    pub step: u64,
+    pub node: NodeId,
+    pub client: Box<dyn SystemClient>,
+}
+
 impl RunContext {
-    /// Creates the shared state. The seed of the plan determines which responses are dropped.
+    /// Creates the shared state, and starts the clock of the run.
     pub fn new(
         running: Box<dyn Running>,
-        settings: Settings,
-        generator: Generator,
-        contest: Contest,
+        capabilities: Capabilities,
         plan: &FaultPlan,
+        settings: Settings,
     ) -> Self {
-        let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
-        let rng = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(plan.seed));
-        let generator = Mutex::new(generator);
-        let contest = Mutex::new(contest);
-        let recorder = Recorder::start();
-        let turn = tokio::sync::Mutex::default();
-        let dropped = AtomicU64::new(0);
-        let resources = Resources::default();
-        let immediate_reads = ImmediateReads::new(&running.nodes());
-        let throttle = Mutex::new(Throttle::new(settings.rate));
+        let nodes = running.nodes();
+        let contest = Contest::for_plan(nodes.clone(), capabilities, plan);
+        let generator = Generator::new(plan.seed, capabilities);
         Self {
             running,
-            recorder,
+            recorder: Recorder::start(),
             settings,
             regions: plan.regions(),
-            turn,
-            fault_began: watch::Sender::default(),
-            active_faults,
-            rng,
-            dropped,
-            last_tick: Mutex::default(),
             doubts: Mutex::default(),
-            generator,
-            contest,
-            throttle,
-            resources,
-            immediate_reads,
+            last_tick: Mutex::default(),
+
+            active_faults: Mutex::new(ActiveFaults::new(nodes.clone())),
+            configuration_lock: tokio::sync::Mutex::default(),
+            fault_began: watch::Sender::default(),
+            drop_rng: Mutex::new(Xoshiro256PlusPlus::seed_from_u64(plan.seed)),
+            dropped_responses: AtomicU64::new(0),
+
+            generator: Mutex::new(generator),
+            contest: Mutex::new(contest),
+            throttle: Mutex::new(Throttle::new(settings.rate)),
+            resources: Resources::default(),
+            immediate_reads: ImmediateReads::new(&nodes),
         }
     }
 
-    /// Returns the active faults. The locks of this type must not be held across an await.
-    /// Poisoning is ignored, because a panic aborts the run anyway.
-    pub fn active_faults(&self) -> MutexGuard<'_, ActiveFaults> {
-        self.active_faults.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Performs one client operation, and records it in the history.
+    pub async fn call(&self, caller: &mut ClientProcess, operation: &Operation) -> Completion {
+        let process = Process::Client(caller.process);
+        let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
+
+        // The client should observe the deadline itself, but the run must go on if it does not.
+        let deadline = Instant::now() + self.settings.timeout;
+        let request = caller.client.call(operation, deadline);
+        let mut completion = match timeout_at(deadline + MARGIN, request).await {
+            Ok(completion) => completion,
+            Err(_) => {
+                let failure = FailureCause::NoResponse.with("the client never returned");
+                Completion::unknown(operation, failure)
+            }
+        };
+
+        if matches!(completion, Completion::Ok(_)) && self.drops_response(caller.node) {
+            self.dropped_responses.fetch_add(1, Ordering::Relaxed);
+            let failure = FailureCause::ResponseDropped.with("a fault dropped the response");
+            completion = Completion::unknown(operation, failure);
+        }
+
+        // The operation may take effect at any later time, so its process number is retired.
+        if let Completion::Info(_) = completion {
+            caller.process += caller.step;
+            self.connect(caller, caller.node);
+        }
+
+        self.recorder.complete(invoked, completion.clone());
+        completion
     }
 
-    pub fn generator(&self) -> MutexGuard<'_, Generator> {
-        self.generator.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn contest(&self) -> MutexGuard<'_, Contest> {
-        self.contest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn throttle(&self) -> MutexGuard<'_, Throttle> {
-        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the reasons why the run cannot be a pass.
-    pub fn doubts(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn side(&self, node: NodeId) -> Side {
-        self.active_faults().side(node)
-    }
-
-    /// Returns the nodes that are neither killed nor paused.
-    pub fn up(&self) -> Vec<NodeId> {
-        let active_faults = self.active_faults();
-        active_faults.nodes().iter().copied().filter(|node| active_faults.is_up(*node)).collect()
-    }
-
-    /// Returns the nodes that are up and reach a majority. Without faults, these are all nodes.
-    pub fn core(&self) -> Vec<NodeId> {
-        let active_faults = self.active_faults();
-        let inside =
-            |node: &NodeId| matches!(active_faults.side(*node), Side::Whole | Side::Majority);
-        active_faults.nodes().iter().copied().filter(inside).collect()
-    }
-
-    /// Returns the number of dropped responses, and resets the counter.
-    pub fn responses_dropped(&self) -> u64 {
-        self.dropped.swap(0, Ordering::Relaxed)
+    /// Gives a process a new client, which sends its requests to `node`.
+    pub fn connect(&self, caller: &mut ClientProcess, node: NodeId) {
+        caller.node = node;
+        caller.client = self.running.client(node);
     }
 
     /// Decides whether a fault drops the next response from this node.
     fn drops_response(&self, node: NodeId) -> bool {
         let percent = self.active_faults().responses_lost(node);
-        percent > 0
-            && self
-                .rng
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .random_ratio(percent.into(), 100)
+        percent > 0 && lock(&self.drop_rng).random_ratio(percent.into(), 100)
+    }
+
+    /// Returns the number of dropped responses, and resets the counter.
+    pub fn take_dropped_responses(&self) -> u64 {
+        self.dropped_responses.swap(0, Ordering::Relaxed)
     }
 
     /// Calls [`tick`](Self::tick) regularly, until the task is aborted.
-    pub async fn tick_forever(self: Arc<Self>) {
+    pub async fn tick_forever(&self) {
         loop {
-            tokio::time::sleep(TICK).await;
+            sleep(TICK).await;
             self.tick();
         }
     }
 
-    /// Records what has happened since the last tick that no client can notice.
+    /// Records what has happened since the last tick that no client can notice: a stall, and wrong
+    /// responses that arrived after their timeout.
     pub fn tick(&self) {
+        let mut last_tick = lock(&self.last_tick);
+        let now = self.now();
+        let since = std::mem::replace(&mut *last_tick, now);
+
         // A late tick means that the referee itself did not run.
-        let mut last_tick = self.last_tick.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = std::mem::replace(&mut *last_tick, self.now());
-        if *last_tick - since >= TICK + STALL {
+        if now - since >= TICK + STALL {
             self.recorder.nemesis(Operation::Stall { since: since.as_nanos() as u64 });
         }
 
@@ -230,6 +248,7 @@ impl RunContext {
         }
     }
 
+    /// Returns the time since the start of the run.
     pub fn now(&self) -> Duration {
         self.recorder.began().elapsed()
     }
@@ -239,32 +258,41 @@ impl RunContext {
         self.recorder.began() + since
     }
 
-    /// Performs one client operation, and records it in the history.
-    pub async fn call(&self, caller: &mut ClientProcess, operation: &Operation) -> Completion {
-        let process = Process::Client(caller.process);
-        let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
-        let deadline = Instant::now() + self.settings.timeout;
-        let response =
-            tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline))
-                .await;
-        let mut completion = response.unwrap_or_else(|_| {
-            Completion::unknown(
-                operation,
-                FailureCause::NoResponse.with("the client never returned"),
-            )
-        });
-        if matches!(completion, Completion::Ok(_)) && self.drops_response(caller.node) {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
-            let failure = FailureCause::ResponseDropped.with("a fault dropped the response");
-            completion = Completion::unknown(operation, failure);
-        }
-        if let Completion::Info(_) = completion {
-            // The operation may take effect at any later time, so its process number is retired.
-            caller.process += caller.step;
-            caller.client = self.running.client(caller.node);
-        }
-        self.recorder.complete(invoked, completion.clone());
-        completion
+    pub fn side(&self, node: NodeId) -> Side {
+        self.active_faults().side(node)
+    }
+
+    /// Returns the nodes that are up, which means neither killed nor paused.
+    pub fn live_nodes(&self) -> Vec<NodeId> {
+        let active = self.active_faults();
+        active.nodes().iter().copied().filter(|node| active.is_up(*node)).collect()
+    }
+
+    /// Returns the nodes that are up and reach a majority. Without faults, these are all nodes.
+    pub fn majority_nodes(&self) -> Vec<NodeId> {
+        let active = self.active_faults();
+        let nodes = active.nodes().iter().copied();
+        nodes.filter(|node| matches!(active.side(*node), Side::Whole | Side::Majority)).collect()
+    }
+
+    pub fn active_faults(&self) -> MutexGuard<'_, ActiveFaults> {
+        lock(&self.active_faults)
+    }
+
+    pub fn generator(&self) -> MutexGuard<'_, Generator> {
+        lock(&self.generator)
+    }
+
+    pub fn contest(&self) -> MutexGuard<'_, Contest> {
+        lock(&self.contest)
+    }
+
+    pub fn throttle(&self) -> MutexGuard<'_, Throttle> {
+        lock(&self.throttle)
+    }
+
+    pub fn doubts(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        lock(&self.doubts)
     }
 }
 
@@ -294,11 +322,14 @@ impl ApplicationHost for RunContext {
     }
 }
 
-/// A process in the history, and the client that performs its operations.
-pub struct ClientProcess {
-    pub process: u64,
-    /// Added to the process's number when it has to be replaced.
-    pub step: u64,
-    pub node: NodeId,
-    pub client: Box<dyn SystemClient>,
+/// Returns the node that follows `current` among the sorted `nodes`, and wraps around after the
+/// last one. Returns `current` if there are no nodes.
+pub fn next_node(nodes: &[NodeId], current: NodeId) -> NodeId {
+    let Some(&first) = nodes.first() else { return current };
+    nodes.iter().copied().find(|node| *node > current).unwrap_or(first)
+}
+
+/// Locks a mutex. Poisoning is ignored, because a panic aborts the run anyway.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

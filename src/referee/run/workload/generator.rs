@@ -1,93 +1,68 @@
-//! The random part of the workload: operations on a small pool of names and groups.
+//! The random part of the workload: operations on a small *pool* of names and groups. The pool is
+//! small, so that clients often race for the same key.
 //!
-//! A key is replaced after a number of operations, or after too many unknown outcomes, so that its
-//! history stays short enough to check. Given the same seed and results, the generator produces the
-//! same operations.
+//! The time to check a key's history for linearizability grows quickly with its length, with its
+//! concurrency, and with its unknown outcomes. So each of the three has a limit. A key that is too
+//! busy is passed over, and a key that has reached another limit is *retired*: a new key takes its
+//! place in the pool.
+//!
+//! Given the same seed and results, the generator produces the same operations.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::lin_kv::RegisterGenerator;
+use super::used_keys::UsedKeys;
 use crate::shared::conventions::MESSAGE_PREFIX;
-use crate::shared::history::{JoinResult, ObjectKey, Operation};
+use crate::shared::history::{ObjectKey, Operation};
 use crate::shared::system::{Capabilities, Completion};
 
+/// The initial sizes of the pools.
 const NAMES: usize = 12;
 const GROUPS: usize = 3;
 /// Number of distinct members. It is small, so that joins and leaves of the same member race.
 const MEMBERS: u32 = 12;
-/// Maximum number of operations on a key before it is replaced.
+/// Maximum number of operations on a key before it is retired.
 const NAME_CALLS_MAX: u32 = 60;
 const GROUP_CALLS_MAX: u32 = 150;
 /// Maximum number of unknown outcomes per key. Each one can double the checker's search space.
 const UNKNOWN_MAX: u32 = 3;
 /// Maximum number of concurrent operations on one key.
-const OPEN_MAX: u32 = 10;
+const IN_FLIGHT_MAX: u32 = 10;
+/// A name has only one entry, whose fencing tokens are stored as if for a member of this name.
+const OWNER: &str = "";
 
+/// The source of operations that all random clients share.
 pub struct Generator {
     rng: Xoshiro256PlusPlus,
     capabilities: Capabilities,
     /// Makes all requests if the system has registers.
     registers: Option<RegisterGenerator>,
-    names: Vec<PoolKey>,
-    groups: Vec<PoolKey>,
-    names_made: u64,
-    groups_made: u64,
+    names: KeyPool,
+    groups: KeyPool,
+    /// The number of owners and messages so far. Each has a unique name, because the checkers
+    /// identify a write by it.
     owners_made: u64,
-    /// Pending operations that release the names that were replaced.
-    last_calls: VecDeque<Operation>,
-    names_used: BTreeSet<String>,
-    groups_used: BTreeSet<String>,
-}
-
-/// Name or group in the pool.
-struct PoolKey {
-    key: String,
-    calls: u32,
-    unknown: u32,
-    open: u32,
-    /// The latest fencing token of each member. A name stores its own under the empty string.
-    tokens: BTreeMap<String, String>,
-    /// The previous fencing token of each member.
-    stale_tokens: BTreeMap<String, String>,
+    /// Operations that release retired names. They are sent before any other operation.
+    releases: VecDeque<Operation>,
+    used: UsedKeys,
 }
 
 impl Generator {
     pub fn new(seed: u64, capabilities: Capabilities) -> Self {
-        let mut generator = Self {
+        Self {
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             capabilities,
-            registers: capabilities.registers.then(RegisterGenerator::new),
-            names: Vec::new(),
-            groups: Vec::new(),
-            names_made: 0,
-            groups_made: 0,
+            registers: if capabilities.registers { Some(RegisterGenerator::new()) } else { None },
+            names: KeyPool::new("job", NAMES, NAME_CALLS_MAX),
+            groups: KeyPool::new("room", GROUPS, GROUP_CALLS_MAX),
             owners_made: 0,
-            last_calls: VecDeque::new(),
-            names_used: BTreeSet::new(),
-            groups_used: BTreeSet::new(),
-        };
-        for _ in 0..NAMES {
-            let name = generator.new_name();
-            generator.names.push(name);
+            releases: VecDeque::new(),
+            used: UsedKeys::default(),
         }
-        for _ in 0..GROUPS {
-            let group = generator.new_group();
-            generator.groups.push(group);
-        }
-        generator
-    }
-
-    pub fn used(&self) -> (&BTreeSet<String>, &BTreeSet<String>) {
-        (&self.names_used, &self.groups_used)
-    }
-
-    /// Returns one read of each register.
-    pub fn register_reads(&self) -> impl Iterator<Item = Operation> {
-        self.registers.iter().flat_map(RegisterGenerator::final_reads)
     }
 
     /// Returns the next operation. Pass its result to [`learn`](Self::learn).
@@ -95,166 +70,201 @@ impl Generator {
         if let Some(registers) = &mut self.registers {
             return registers.next_request(&mut self.rng);
         }
-        if let Some(operation) = self.last_calls.pop_front() {
-            return operation;
+        if let Some(release) = self.releases.pop_front() {
+            return release;
         }
-        let about_name = match (self.capabilities.names, self.capabilities.groups) {
-            (true, true) => self.rng.random_ratio(4, 5),
-            (names, _) => names,
-        };
-        let operation = if about_name { self.name_call() } else { self.group_call() };
-        match operation.key() {
-            ObjectKey::Name(name) => self.names_used.insert(name.to_owned()),
-            ObjectKey::Group(group) => self.groups_used.insert(group.to_owned()),
-            ObjectKey::Register(_) | ObjectKey::Other => false,
-        };
-        operation
-    }
 
-    pub fn learn(&mut self, operation: &Operation, completion: &Completion) {
-        if let Some(registers) = &mut self.registers {
-            return registers.learn(operation, completion);
-        }
-        let (pool, key) = match operation.key() {
-            ObjectKey::Name(name) => (&mut self.names, name),
-            ObjectKey::Group(group) => (&mut self.groups, group),
-            ObjectKey::Register(_) | ObjectKey::Other => return,
+        let is_about_name = if self.capabilities.names && self.capabilities.groups {
+            self.rng.random_ratio(4, 5)
+        } else {
+            self.capabilities.names
         };
-        // Keys that were replaced are forgotten.
-        let Some(known) = pool.iter_mut().find(|known| known.key == key) else { return };
-        known.open = known.open.saturating_sub(1);
-        match completion {
-            Completion::Info(_) => known.unknown += 1,
-            Completion::Fail(_) => {}
-            Completion::Ok(Operation::Register { result: Some(result), .. }) => {
-                if let Some(token) = result.token() {
-                    known.learn_token("", token);
-                }
-            }
-            Completion::Ok(Operation::Join {
-                member,
-                result: Some(JoinResult { token, .. }),
-                ..
-            }) if !token.is_empty() => {
-                known.learn_token(member, token);
-            }
-            Completion::Ok(_) => {}
-        }
+        if is_about_name { self.name_call() } else { self.group_call() }
     }
 
     fn name_call(&mut self) -> Operation {
-        let at = self.pick(Pool::Names);
-        let name = self.names[at].key.clone();
-        let token = self.names[at].choose_token("", &mut self.rng);
+        let PickedKey { key, retired } = self.names.pick(&mut self.rng);
+        let name = key.name.clone();
+        self.used.names.insert(name.clone());
+
+        // Most retired names are released, so that views stay small. The rest stay registered, so
+        // that the analysis can detect their loss.
+        if let Some(retired) = retired
+            && self.rng.random_ratio(2, 3)
+        {
+            let token = retired.tokens.get(OWNER).cloned();
+            let release = Operation::Unregister { name: retired.name, token, result: None };
+            self.releases.push_back(release);
+        }
+
+        // The ranges are percentages. Most removals have a fencing token, if one is known.
+        let token = key.choose_token(OWNER, &mut self.rng);
         match self.rng.random_range(0..100) {
             0..36 => {
                 self.owners_made += 1;
-                Operation::Register {
-                    name,
-                    owner: format!("worker-{}", self.owners_made),
-                    lease: None,
-                    result: None,
-                }
+                let owner = format!("worker-{}", self.owners_made);
+                Operation::Register { name, owner, lease: None, result: None }
             }
-            36..54 if token.is_some() => Operation::Unregister { name, token, result: None },
-            36..60 => Operation::Unregister { name, token: None, result: None },
+            36..54 => Operation::Unregister { name, token, result: None },
+            54..60 => Operation::Unregister { name, token: None, result: None },
             _ => Operation::Whereis { name, result: None },
         }
     }
 
     fn group_call(&mut self) -> Operation {
-        let at = self.pick(Pool::Groups);
-        let group = self.groups[at].key.clone();
+        let key = self.groups.pick(&mut self.rng).key;
+        let group = key.name.clone();
+        self.used.groups.insert(group.clone());
+
+        // Without `leave`, a group is a broadcast, and each join adds a new message.
         if !self.capabilities.leaves {
-            if self.rng.random() {
+            let is_read: bool = self.rng.random();
+            if is_read {
                 return Operation::Members { group, result: None };
             }
             let member = format!("{MESSAGE_PREFIX}{}", self.owners_made);
             self.owners_made += 1;
             return Operation::Join { group, member, lease: None, result: None };
         }
+
         let member = format!("guest-{}", self.rng.random_range(1..=MEMBERS));
-        let token = self.groups[at].choose_token(&member, &mut self.rng);
+        let token = key.choose_token(&member, &mut self.rng);
         match self.rng.random_range(0..100) {
             0..38 => Operation::Join { group, member, lease: None, result: None },
-            38..52 if token.is_some() => Operation::Leave { group, member, token, result: None },
-            38..60 => Operation::Leave { group, member, token: None, result: None },
+            38..52 => Operation::Leave { group, member, token, result: None },
+            52..60 => Operation::Leave { group, member, token: None, result: None },
             _ => Operation::Members { group, result: None },
         }
     }
 
-    /// Chooses the key for the next operation, replacing it first if it has reached a limit.
-    fn pick(&mut self, pool: Pool) -> usize {
-        let (keys, calls_max) = match pool {
-            Pool::Names => (&self.names, NAME_CALLS_MAX),
-            Pool::Groups => (&self.groups, GROUP_CALLS_MAX),
-        };
-        let free = (0..keys.len()).filter(|at| keys[*at].open < OPEN_MAX).choose(&mut self.rng);
-        let free =
-            free.map(|at| (at, keys[at].calls >= calls_max || keys[at].unknown >= UNKNOWN_MAX));
-        // If all keys are busy, the pool permanently grows by one.
-        let (at, used_up) = free.unwrap_or((keys.len(), true));
-        if used_up {
-            self.replace(pool, at);
-        }
-        let keys = match pool {
-            Pool::Names => &mut self.names,
-            Pool::Groups => &mut self.groups,
-        };
-        keys[at].calls += 1;
-        keys[at].open += 1;
-        at
-    }
-
-    fn replace(&mut self, pool: Pool, at: usize) {
-        let fresh = match pool {
-            Pool::Names => self.new_name(),
-            Pool::Groups => self.new_group(),
-        };
-        let keys = match pool {
-            Pool::Names => &mut self.names,
-            Pool::Groups => &mut self.groups,
-        };
-        if at == keys.len() {
-            keys.push(fresh);
+    /// Processes the result of an operation. Results for retired keys are ignored.
+    pub fn learn(&mut self, operation: &Operation, completion: &Completion) {
+        if let Some(registers) = &mut self.registers {
+            registers.learn(operation, completion);
             return;
         }
-        let old = std::mem::replace(&mut keys[at], fresh);
-        // Most replaced names are released, so that views stay small. The rest stay registered, so
-        // that the analysis can detect their loss.
-        if matches!(pool, Pool::Names) && self.rng.random_ratio(2, 3) {
-            let token = old.tokens.get("").cloned();
-            self.last_calls.push_back(Operation::Unregister { name: old.key, token, result: None });
+
+        let key = match operation.key() {
+            ObjectKey::Name(name) => self.names.find(name),
+            ObjectKey::Group(group) => self.groups.find(group),
+            ObjectKey::Register(_) | ObjectKey::Other => None,
+        };
+        if let Some(key) = key {
+            key.learn(completion);
         }
     }
 
-    fn new_name(&mut self) -> PoolKey {
-        self.names_made += 1;
-        PoolKey::new(format!("job-{}", self.names_made))
+    pub fn used_keys(&self) -> &UsedKeys {
+        &self.used
     }
 
-    fn new_group(&mut self) -> PoolKey {
-        self.groups_made += 1;
-        PoolKey::new(format!("room-{}", self.groups_made))
+    /// Returns one read of each register.
+    pub fn register_reads(&self) -> impl Iterator<Item = Operation> {
+        self.registers.iter().flat_map(RegisterGenerator::final_reads)
     }
 }
 
+/// The names, or the groups, that operations currently choose from.
+struct KeyPool {
+    keys: Vec<PoolKey>,
+    /// Keys are called `prefix-1`, `prefix-2`, and so on. No key is ever used again.
+    prefix: &'static str,
+    keys_made: u64,
+    calls_max: u32,
+}
+
+/// The key for an operation, and the key that was retired to make room for it, if any.
+struct PickedKey<'a> {
+    key: &'a PoolKey,
+    retired: Option<PoolKey>,
+}
+
+impl KeyPool {
+    fn new(prefix: &'static str, size: usize, calls_max: u32) -> Self {
+        let mut pool = Self { keys: Vec::new(), prefix, keys_made: 0, calls_max };
+        for _ in 0..size {
+            pool.grow();
+        }
+        pool
+    }
+
+    /// Chooses the key for an operation, and counts the operation as in flight.
+    fn pick(&mut self, rng: &mut Xoshiro256PlusPlus) -> PickedKey<'_> {
+        // If all keys are busy, the pool permanently grows by one.
+        let free = (0..self.keys.len()).filter(|index| self.keys[*index].in_flight < IN_FLIGHT_MAX);
+        let index = match free.choose(rng) {
+            Some(index) => index,
+            None => self.grow(),
+        };
+
+        let mut retired = None;
+        if self.keys[index].calls >= self.calls_max || self.keys[index].unknown >= UNKNOWN_MAX {
+            let successor = self.new_key();
+            retired = Some(std::mem::replace(&mut self.keys[index], successor));
+        }
+
+        let key = &mut self.keys[index];
+        key.calls += 1;
+        key.in_flight += 1;
+        PickedKey { key, retired }
+    }
+
+    /// Adds a new key, and returns its index.
+    fn grow(&mut self) -> usize {
+        let key = self.new_key();
+        self.keys.push(key);
+        self.keys.len() - 1
+    }
+
+    fn new_key(&mut self) -> PoolKey {
+        self.keys_made += 1;
+        PoolKey { name: format!("{}-{}", self.prefix, self.keys_made), ..PoolKey::default() }
+    }
+
+    fn find(&mut self, name: &str) -> Option<&mut PoolKey> {
+        self.keys.iter_mut().find(|key| key.name == name)
+    }
+}
+
+/// A name or a group in a pool.
+#[derive(Default)]
+struct PoolKey {
+    name: String,
+    /// The number of operations so far.
+    calls: u32,
+    /// The number of operations whose outcome is unknown.
+    unknown: u32,
+    in_flight: u32,
+    /// The latest fencing token of each member, or of [`OWNER`].
+    tokens: BTreeMap<String, String>,
+    /// The fencing token before the latest one.
+    stale_tokens: BTreeMap<String, String>,
+}
+
 impl PoolKey {
-    fn new(key: String) -> Self {
-        Self {
-            key,
-            calls: 0,
-            unknown: 0,
-            open: 0,
-            tokens: BTreeMap::new(),
-            stale_tokens: BTreeMap::new(),
+    fn learn(&mut self, completion: &Completion) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        match completion {
+            Completion::Info(_) => self.unknown += 1,
+            Completion::Ok(Operation::Register { result: Some(result), .. }) => {
+                if let Some(token) = result.token() {
+                    self.learn_token(OWNER, token);
+                }
+            }
+            Completion::Ok(Operation::Join { member, result: Some(joined), .. }) => {
+                if !joined.token.is_empty() {
+                    self.learn_token(member, &joined.token);
+                }
+            }
+            Completion::Ok(_) | Completion::Fail(_) => {}
         }
     }
 
     fn learn_token(&mut self, member: &str, token: &str) {
-        let previous = self.tokens.insert(member.to_owned(), token.to_owned());
-        if let Some(stale) = previous.filter(|previous| previous != token) {
-            self.stale_tokens.insert(member.to_owned(), stale);
+        if let Some(previous) = self.tokens.insert(member.to_owned(), token.to_owned())
+            && previous != token
+        {
+            self.stale_tokens.insert(member.to_owned(), previous);
         }
     }
 
@@ -268,14 +278,16 @@ impl PoolKey {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Pool {
-    Names,
-    Groups,
+/// Derives the random numbers of one client from the seed of the run.
+pub fn client_rng(seed: u64, client: u64) -> Xoshiro256PlusPlus {
+    // Multiplying by 2^64 divided by the golden ratio spreads consecutive numbers over all bits.
+    Xoshiro256PlusPlus::seed_from_u64(seed ^ client.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::shared::history::FailureCause;
     use crate::shared::history::RegisterResult;
@@ -378,7 +390,7 @@ mod tests {
         }
         // Three operations, plus the final one that releases the name.
         assert!(per_name.values().all(|calls| *calls <= 4), "{per_name:?}");
-        assert_eq!(per_name.len(), generator.used().0.len());
+        assert_eq!(per_name.len(), generator.used_keys().names.len());
     }
 
     #[test]
@@ -389,6 +401,6 @@ mod tests {
             let operation = generator.next_call();
             *open.entry(format!("{:?}", operation.key())).or_insert(0) += 1;
         }
-        assert!(open.values().all(|calls| *calls <= OPEN_MAX), "{open:?}");
+        assert!(open.values().all(|calls| *calls <= IN_FLIGHT_MAX), "{open:?}");
     }
 }

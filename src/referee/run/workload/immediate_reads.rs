@@ -15,8 +15,12 @@ use crate::shared::history::Operation;
 /// One in this many writes is read immediately, which adds about a tenth to the load.
 const WRITES_PER_READ: usize = 3;
 
+/// Passes reads from the clients that write to the reader of each node.
 pub struct ImmediateReads {
+    /// A channel to each node's reader. These are broadcast channels, because those drop a message
+    /// if nobody is subscribed, and a reader is subscribed only while it is idle.
     readers: BTreeMap<NodeId, broadcast::Sender<Operation>>,
+    /// The number of acknowledged writes so far.
     writes: AtomicUsize,
 }
 
@@ -26,7 +30,8 @@ impl ImmediateReads {
         Self { readers, writes: AtomicUsize::new(0) }
     }
 
-    /// Has some of the writes that `node` acknowledges read by the other nodes in turn.
+    /// Handles an operation that `node` has acknowledged. For some of the writes, asks the reader
+    /// of another node to read the key. The other nodes take turns.
     pub fn on_acknowledged(&self, node: NodeId, operation: &Operation) {
         let Some(read) = read_of_change(operation) else { return };
         let writes = self.writes.fetch_add(1, Ordering::Relaxed);
@@ -39,8 +44,10 @@ impl ImmediateReads {
             return;
         }
 
+        let turn = writes / WRITES_PER_READ;
+        let (_, reader) = others[turn % others.len()];
+
         // A reader that is busy misses this read, which would no longer be immediate afterwards.
-        let (_, reader) = others[writes / WRITES_PER_READ % others.len()];
         let _ = reader.send(read);
     }
 

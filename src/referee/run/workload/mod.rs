@@ -1,18 +1,21 @@
 //! The workload of a run, and its recording.
 //!
-//! - [`context`]: what the tasks of a run share
-//! - [`clients`]: the client processes and their timing
-//! - [`generator`], [`contest`], [`holders`]: random operations, operations that are planned around
-//!   faults, and the operations of lease holders
-//! - [`lin_kv`]: the random requests for a system that has registers, paced by [`throttle`]
-//! - [`immediate_reads`]: the reads that look for replicas that lag behind a write
-//! - [`resources`]: the fenced resources that lease holders write to
-//! - [`observer`], [`watchers`]: read the local state of every node, and watch its changes
+//! - [`context`]: the state that the tasks of a run share
 //! - [`recorder`]: writes the history
+//! - [`clients`]: the client processes and their timing
+//! - [`generator`]: chooses random operations on names and groups
+//! - [`lin_kv`]: chooses the random requests for a system that has registers, paced by [`throttle`]
+//! - [`contest`]: plans operations around the faults, and puts them on the [`agenda`]
+//! - [`holders`]: the clients that hold leases, and write to the fenced [`resources`]
+//! - [`immediate_reads`]: the reads that look for replicas that lag behind a write
+//! - [`observer`], [`watchers`]: read the local state of every node, and watch its changes
+//! - [`final_reads`]: reads all [`used_keys`] at the end of the run
 
+pub mod agenda;
 pub mod clients;
 pub mod contest;
 pub mod context;
+pub mod final_reads;
 pub mod generator;
 pub mod holders;
 mod immediate_reads;
@@ -21,4 +24,5 @@ pub mod observer;
 pub mod recorder;
 pub mod resources;
 mod throttle;
+pub mod used_keys;
 pub mod watchers;

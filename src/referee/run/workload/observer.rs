@@ -1,4 +1,10 @@
-//! Periodically reads the local state (the *view*) of every node while the workload runs.
+//! Reads the local state of every node, which is called its *view*. A client's read shows one key,
+//! and may be served by another node. A view shows everything that one node has, so the analysis
+//! can tell when a change reached each node.
+//!
+//! Each node is observed periodically while the workload runs. Afterwards, all nodes are observed
+//! together until they have converged. The entries of the applications are left out of the history,
+//! because the history does not have the operations that created them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,13 +15,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
-use crate::shared::history::{Conflict, FailureCause, Operation, Process, View};
+use crate::shared::history::{Conflict, FailureCause, OpFailure, Operation, Process, View};
 use crate::shared::noticed::APPLICATION_PREFIX;
 use crate::shared::system::Completion;
 
 const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time between two observations of nodes that do not agree yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(150);
+/// The number of observations in a row in which the nodes have to agree.
+const AGREEMENTS_NEEDED: u32 = 2;
 
 /// Observes one node until the task is aborted, except while the node is stopped.
 pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
@@ -30,54 +38,40 @@ pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
 }
 
 /// Observes all nodes until they agree twice in a row, or until the timeout. Then records every
-/// node's conflicts, and returns whether the nodes agreed. Agreement counts only after
-/// `min_wait`.
+/// node's conflicts, and returns whether the nodes agreed. Agreement counts only after `min_wait`.
 pub async fn wait_for_agreement(run: &Arc<RunContext>, min_wait: Duration) -> bool {
-    let end = Instant::now() + run.settings.agree_within;
+    let deadline = Instant::now() + run.settings.agree_within;
     let earliest = Instant::now() + min_wait;
-    let mut agreed = 0;
-    let mut conflicts;
+    let mut agreements = 0;
     loop {
-        let views = at_all(run, |run, node| async move { observe(&run, node).await }).await;
-        conflicts = at_all(run, |run, node| async move {
-            run.running.conflicts(node, Instant::now() + OBSERVATION_TIMEOUT).await.ok()
-        })
-        .await;
-        // Permanently partitioned nodes cannot converge.
-        let core = run.core();
-        let views = views.iter().filter(|(node, _)| core.contains(node));
-        let agree =
-            all_equal(views.map(|(_, view)| view.as_ref().map(|view| (&view.names, &view.groups))))
-                && all_equal(
-                    conflicts
-                        .iter()
-                        .filter(|(node, _)| core.contains(node))
-                        .map(|(_, records)| records.as_ref().map(as_set)),
-                );
-        agreed = if agree && Instant::now() >= earliest { agreed + 1 } else { 0 };
-        if agreed == 2 || Instant::now() >= end {
-            break;
+        let views = on_live_nodes(run, |run, node| async move { observe(&run, node).await }).await;
+        let conflicts = on_live_nodes(run, read_conflicts).await;
+
+        // Permanently partitioned nodes cannot converge, so only the majority is compared.
+        let majority = run.majority_nodes();
+        let agree = all_agree(&views, &majority, have_same_entries)
+            && all_agree(&conflicts, &majority, have_same_conflicts);
+        if agree && Instant::now() >= earliest {
+            agreements += 1;
+        } else {
+            agreements = 0;
+        }
+
+        let has_converged = agreements == AGREEMENTS_NEEDED;
+        if has_converged || Instant::now() >= deadline {
+            record_conflicts(run, conflicts);
+            return has_converged;
         }
         sleep(RETRY_PERIOD).await;
     }
-    for (node, records) in conflicts {
-        if let Some(Some(mut records)) = records {
-            records.retain(|record| !record.name.starts_with(APPLICATION_PREFIX));
-            run.recorder.conflicts(node, run.side(node), records);
-        }
-    }
-    agreed == 2
 }
 
-/// Returns the records as a set, because nodes list them in different orders.
-fn as_set(records: &Option<Vec<Conflict>>) -> BTreeSet<&Conflict> {
-    records.iter().flatten().collect()
-}
-
+/// Reads the view of a node, and records it. Returns `None` if the read fails.
 async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
-    let nothing = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
+    let empty = View { node, names: BTreeMap::new(), groups: BTreeMap::new(), leader: None };
     let pending =
-        run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(nothing));
+        run.recorder.invoke(Process::Observer, node, run.side(node), &Operation::View(empty));
+
     match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
         Ok(mut view) => {
             view.names.retain(|name, _| !name.starts_with(APPLICATION_PREFIX));
@@ -86,35 +80,74 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
             Some(view)
         }
         Err(error) => {
-            let other = |error| FailureCause::NoResponse.with(format!("{error:#}"));
-            run.recorder
-                .complete(pending, Completion::Fail(error.downcast().unwrap_or_else(other)));
+            // A system that knows the cause of the failure returns an `OpFailure`.
+            let failure = match error.downcast::<OpFailure>() {
+                Ok(failure) => failure,
+                Err(error) => FailureCause::NoResponse.with(format!("{error:#}")),
+            };
+            run.recorder.complete(pending, Completion::Fail(failure));
             None
         }
     }
 }
 
-/// Returns whether all values exist and are equal.
-fn all_equal<T: PartialEq>(mut all: impl Iterator<Item = Option<T>>) -> bool {
-    let first = all.next();
-    first.as_ref().is_some_and(Option::is_some) && all.all(|other| Some(other) == first)
+/// The conflict records of a node, or `None` if the system does not record conflicts.
+type NodeConflicts = Option<Vec<Conflict>>;
+
+/// Returns `None` if the read fails.
+async fn read_conflicts(run: Arc<RunContext>, node: NodeId) -> Option<NodeConflicts> {
+    run.running.conflicts(node, Instant::now() + OBSERVATION_TIMEOUT).await.ok()
 }
 
-/// Runs `operation` concurrently for every node that is up.
-pub async fn at_all<T, F>(
+fn record_conflicts(run: &RunContext, responses: BTreeMap<NodeId, Option<NodeConflicts>>) {
+    for (node, response) in responses {
+        let Some(mut records) = response.flatten() else { continue };
+        records.retain(|record| !record.name.starts_with(APPLICATION_PREFIX));
+        run.recorder.conflicts(node, run.side(node), records);
+    }
+}
+
+/// Returns true if at least one of `nodes` was read, no read of them failed, and all their
+/// responses are the same according to `is_same`.
+fn all_agree<T>(
+    responses: &BTreeMap<NodeId, Option<T>>,
+    nodes: &[NodeId],
+    is_same: fn(&T, &T) -> bool,
+) -> bool {
+    let mut compared = Vec::new();
+    for response in nodes.iter().filter_map(|node| responses.get(node)) {
+        let Some(response) = response else { return false };
+        compared.push(response);
+    }
+
+    let Some((first, others)) = compared.split_first() else { return false };
+    others.iter().all(|other| is_same(first, other))
+}
+
+fn have_same_entries(one: &View, other: &View) -> bool {
+    one.names == other.names && one.groups == other.groups
+}
+
+/// Compares the records as sets, because nodes list them in different orders.
+fn have_same_conflicts(one: &NodeConflicts, other: &NodeConflicts) -> bool {
+    let one: BTreeSet<&Conflict> = one.iter().flatten().collect();
+    let other: BTreeSet<&Conflict> = other.iter().flatten().collect();
+    one == other
+}
+
+/// Runs `operation` concurrently for every node that is up, and returns each node's result.
+pub async fn on_live_nodes<T, F>(
     run: &Arc<RunContext>,
     operation: impl Fn(Arc<RunContext>, NodeId) -> F,
-) -> Vec<(NodeId, T)>
+) -> BTreeMap<NodeId, T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    for node in run.up() {
-        let done = operation(run.clone(), node);
-        tasks.spawn(async move { (node, done.await) });
+    for node in run.live_nodes() {
+        let result = operation(run.clone(), node);
+        tasks.spawn(async move { (node, result.await) });
     }
-    let mut all = tasks.join_all().await;
-    all.sort_by_key(|(node, _)| *node);
-    all
+    tasks.join_all().await.into_iter().collect()
 }

@@ -1,4 +1,9 @@
-//! Records events, ordered by a single clock.
+//! Records the history of a run: the events of all its tasks, in one list and by one clock.
+//!
+//! As in Jepsen, an operation has two events. The *invocation* is recorded before the request is
+//! sent, and the *completion* after the response has arrived. So an operation that succeeded took
+//! effect between its two events, which is what the checkers rely on. Everything else, such as a
+//! change in a fault's state, is a single event.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -6,7 +11,9 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::shared::history::{Conflict, EventKind, HistoryEvent, Operation, Process, Side};
+use crate::shared::history::{
+    Conflict, EventKind, HistoryEvent, OpFailure, Operation, Process, Side,
+};
 use crate::shared::noticed::Noticed;
 use crate::shared::system::Completion;
 use crate::shared::watched::WatcherEvent;
@@ -14,8 +21,13 @@ use crate::shared::watched::WatcherEvent;
 /// Maximum weight of a history. Each event weighs 1, plus 1 for each entry that it lists. At the
 /// limit the run stops instead of dropping events, because any event might prove a violation.
 pub const WEIGHT_MAX: u64 = 6_000_000;
+/// The time between two checks of the weight.
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 
+/// The history of a run while it is being written.
+///
+/// The index of an event is its position in the history, and times never fall as the index rises.
+/// Both are assigned under one lock, so that this holds for any number of threads.
 pub struct Recorder {
     began: Instant,
     recorded: Mutex<RecordedEvents>,
@@ -24,11 +36,14 @@ pub struct Recorder {
 #[derive(Default)]
 struct RecordedEvents {
     events: Vec<HistoryEvent>,
+    /// The total weight of the events. See [`WEIGHT_MAX`].
     weight: u64,
 }
 
+/// An operation that has been invoked, and has not completed yet.
 #[derive(Clone, Debug)]
 pub struct PendingCall {
+    /// The index of the invocation.
     index: u64,
     process: Process,
     node: NodeId,
@@ -36,20 +51,25 @@ pub struct PendingCall {
 }
 
 impl Recorder {
+    /// Starts an empty history, whose times are measured from now.
     pub fn start() -> Self {
         Self { began: Instant::now(), recorded: Mutex::default() }
     }
 
+    /// Returns the instant from which the times of events are measured.
     pub fn began(&self) -> Instant {
         self.began
     }
 
+    /// Waits until the history has reached its maximum weight. Later events are still recorded.
     pub async fn wait_until_full(&self) {
         while self.recorded().weight < WEIGHT_MAX {
             sleep(POLL_PERIOD).await;
         }
     }
 
+    /// Records that `process` is about to send an operation to `node`, which is on `side` of the
+    /// active faults. Pass the result to [`complete`](Self::complete).
     pub fn invoke(
         &self,
         process: Process,
@@ -57,77 +77,50 @@ impl Recorder {
         side: Side,
         operation: &Operation,
     ) -> PendingCall {
-        let index = self.add(|event| HistoryEvent {
-            kind: EventKind::Invoke,
-            process,
-            operation: operation.clone(),
+        let index = self.add(HistoryEvent {
             node: Some(node),
             side: Some(side),
-            ..event
+            ..new_event(EventKind::Invoke, process, operation.clone())
         });
         PendingCall { index, process, node, operation: operation.clone() }
     }
 
+    /// Records the result of an operation.
     pub fn complete(&self, pending: PendingCall, completion: Completion) {
-        let (kind, operation, failure) = match completion {
-            Completion::Ok(operation) => (EventKind::Ok, operation, None),
-            Completion::Fail(error) => (EventKind::Fail, pending.operation, Some(error)),
-            Completion::Info(error) => (EventKind::Info, pending.operation, Some(error)),
+        let PendingCall { index, process, node, operation } = pending;
+        let event = match completion {
+            Completion::Ok(with_result) => new_event(EventKind::Ok, process, with_result),
+            Completion::Fail(failure) => failed_event(EventKind::Fail, process, operation, failure),
+            Completion::Info(failure) => failed_event(EventKind::Info, process, operation, failure),
         };
-        self.add(|event| HistoryEvent {
-            kind,
-            process: pending.process,
-            operation,
-            node: Some(pending.node),
-            cause: failure.as_ref().map(|failure| failure.cause),
-            error: failure.map(|failure| failure.message),
-            end_of: Some(pending.index),
-            ..event
-        });
+        self.add(HistoryEvent { node: Some(node), end_of: Some(index), ..event });
     }
 
+    /// Records an event of the referee itself, such as a fault, a probe or a stall.
     pub fn nemesis(&self, operation: Operation) {
-        self.add(|event| HistoryEvent {
-            kind: EventKind::Info,
-            process: Process::Nemesis,
-            operation,
-            ..event
-        });
+        self.add(new_event(EventKind::Info, Process::Nemesis, operation));
     }
 
+    /// Records an event in the stream that a watcher has open at `node`.
     pub fn watcher(&self, watcher: u64, node: NodeId, event: WatcherEvent) {
-        let kind = EventKind::Ok;
-        let process = Process::Watcher(watcher);
-        let operation = Operation::Watched(event);
-        self.add(|event| HistoryEvent { kind, process, operation, node: Some(node), ..event });
+        let event = new_event(EventKind::Ok, Process::Watcher(watcher), Operation::Watched(event));
+        self.add(HistoryEvent { node: Some(node), ..event });
     }
 
+    /// Records something that an application has noticed.
     pub fn application(&self, noticed: Noticed) {
-        let process = Process::Application;
-        self.add(|event| HistoryEvent { process, operation: Operation::Noticed(noticed), ..event });
+        self.add(new_event(EventKind::Info, Process::Application, Operation::Noticed(noticed)));
     }
 
+    /// Records a write to a fenced resource.
     pub fn resource(&self, operation: Operation) {
-        self.add(|event| HistoryEvent {
-            kind: EventKind::Ok,
-            process: Process::Resource,
-            operation,
-            ..event
-        });
+        self.add(new_event(EventKind::Ok, Process::Resource, operation));
     }
 
+    /// Records the conflict records that a node has at the end of the run.
     pub fn conflicts(&self, node: NodeId, side: Side, records: Vec<Conflict>) {
-        let operation = Operation::Conflicts { records };
-        let kind = EventKind::Ok;
-        let process = Process::Observer;
-        self.add(|event| HistoryEvent {
-            kind,
-            process,
-            operation,
-            node: Some(node),
-            side: Some(side),
-            ..event
-        });
+        let event = new_event(EventKind::Ok, Process::Observer, Operation::Conflicts { records });
+        self.add(HistoryEvent { node: Some(node), side: Some(side), ..event });
     }
 
     /// Removes and returns all events that were recorded so far.
@@ -135,24 +128,14 @@ impl Recorder {
         std::mem::take(&mut *self.recorded()).events
     }
 
-    /// Adds an event. The time is taken under the lock, so that times rise with the index.
-    fn add(&self, fill: impl FnOnce(HistoryEvent) -> HistoryEvent) -> u64 {
+    /// Gives an event its index and time, and appends it. Returns the index.
+    fn add(&self, event: HistoryEvent) -> u64 {
         let mut recorded = self.recorded();
         let index = recorded.events.len() as u64;
-        let event = fill(HistoryEvent {
-            index,
-            time: u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX),
-            kind: EventKind::Info,
-            process: Process::Observer,
-            operation: Operation::Conflicts { records: Vec::new() },
-            node: None,
-            side: None,
-            cause: None,
-            error: None,
-            end_of: None,
-        });
-        recorded.weight += weight(&event.operation);
-        recorded.events.push(event);
+        let time = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+
+        recorded.weight += 1 + count_entries(&event.operation) as u64;
+        recorded.events.push(HistoryEvent { index, time, ..event });
         index
     }
 
@@ -162,15 +145,45 @@ impl Recorder {
     }
 }
 
-fn weight(operation: &Operation) -> u64 {
+/// Returns an event without any optional field. [`Recorder::add`] sets its index and time.
+fn new_event(kind: EventKind, process: Process, operation: Operation) -> HistoryEvent {
+    HistoryEvent {
+        index: 0,
+        time: 0,
+        kind,
+        process,
+        operation,
+        node: None,
+        side: None,
+        cause: None,
+        error: None,
+        end_of: None,
+    }
+}
+
+fn failed_event(
+    kind: EventKind,
+    process: Process,
+    operation: Operation,
+    failure: OpFailure,
+) -> HistoryEvent {
+    HistoryEvent {
+        cause: Some(failure.cause),
+        error: Some(failure.message),
+        ..new_event(kind, process, operation)
+    }
+}
+
+/// Returns the number of entries that an event lists, which add to its weight.
+fn count_entries(operation: &Operation) -> usize {
     match operation {
         Operation::View(view) => {
-            1 + (view.names.len() + view.groups.values().map(|g| g.len()).sum::<usize>()) as u64
+            let members: usize = view.groups.values().map(|members| members.len()).sum();
+            view.names.len() + members
         }
-        Operation::Conflicts { records } => 1 + records.len() as u64,
-        Operation::Watched(
-            WatcherEvent::Change { changes, .. } | WatcherEvent::State { entries: changes, .. },
-        ) => 1 + changes.len() as u64,
-        _ => 1,
+        Operation::Conflicts { records } => records.len(),
+        Operation::Watched(WatcherEvent::Change { changes, .. }) => changes.len(),
+        Operation::Watched(WatcherEvent::State { entries, .. }) => entries.len(),
+        _ => 0,
     }
 }

@@ -1,7 +1,9 @@
-//! Resources that names guard, in the referee's memory.
+//! Simulated resources that names guard, such as a database that only a lock's owner may write to.
+//! They exist only in the referee's memory.
 //!
-//! A resource accepts a write unless it has seen a higher fencing token. Clients write while they
-//! believe that they hold the name, so this tests fencing from end to end.
+//! A resource accepts a write unless it has seen a higher fencing token. For example, after a write
+//! with token 7 it accepts another 7 and rejects a 6. Clients write while they believe that they
+//! hold the name, so this tests fencing from end to end.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,26 +15,36 @@ use crate::shared::token_order::TokenOrder;
 /// One resource for each name. A new resource accepts any fencing token.
 #[derive(Default)]
 pub struct Resources {
-    greatest: Mutex<BTreeMap<String, (TokenOrder, String)>>,
+    /// The greatest fencing token that each resource has seen, by name.
+    greatest: Mutex<BTreeMap<String, SeenToken>>,
+}
+
+#[derive(Clone)]
+struct SeenToken {
+    order: TokenOrder,
+    text: String,
 }
 
 impl Resources {
-    /// Writes to a resource, and records the result in the order in which the resource decides.
+    /// Writes to the resource that `name` guards, and records whether the write was accepted.
     pub fn write(&self, recorder: &Recorder, name: &str, owner: &str, token: &str) {
+        // A token without an order cannot be used for fencing.
         let Some(order) = TokenOrder::of(token) else { return };
-        let mut all = self.greatest.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = all.get(name).cloned();
-        let accepted = before.as_ref().is_none_or(|(greatest, _)| *greatest <= order);
+
+        let mut greatest = self.greatest.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = greatest.get(name).cloned();
+        let accepted = previous.as_ref().is_none_or(|previous| previous.order <= order);
         if accepted {
-            all.insert(name.to_owned(), (order, token.to_owned()));
+            greatest.insert(name.to_owned(), SeenToken { order, text: token.to_owned() });
         }
-        // Recorded under the lock, so that the events have the order of the decisions.
+
+        // The lock is still held, so that the events have the order of the decisions.
         recorder.resource(Operation::GuardedWrite {
             name: name.to_owned(),
             owner: owner.to_owned(),
             token: token.to_owned(),
             accepted,
-            greatest: before.map(|(_, token)| token),
+            greatest: previous.map(|previous| previous.text),
         });
     }
 }

@@ -4,6 +4,10 @@
 //! follower's log by one entry per round trip. At a constant high rate such a correct node never
 //! recovers from its first backlog, and the rest of the run tests nothing. So the rate starts low,
 //! rises with each success, and is halved while the whole cluster times out.
+//!
+//! An *outage* is a time in which no request succeeds. An outage that is too long for an election
+//! is taken for a *backlog*, which means that the followers are still catching up. The clients plan
+//! their requests at the full rate, and the throttle says which share of them to send.
 
 use std::time::Duration;
 
@@ -11,6 +15,7 @@ use std::time::Duration;
 const RATE_MIN: f64 = 10.0;
 /// The highest rate during a long fault, because the minority has to catch up afterwards.
 const LONG_FAULT_RATE: f64 = 20.0;
+/// The rise of the rate after each success, in requests per second.
 const INCREASE_PER_SUCCESS: f64 = 0.25;
 /// The rate is halved at most once in this time, however many requests time out together.
 const DECREASE_PERIOD: Duration = Duration::from_secs(1);
@@ -19,14 +24,19 @@ const FAILOVER: Duration = Duration::from_millis(2_500);
 /// An outage that is longer than this is taken for a backlog, and not for an election.
 const BACKLOG: Duration = Duration::from_secs(7);
 
-/// All times are measured from the start of the run.
+/// The state of the congestion control. Rates are in requests per second, and times are measured
+/// from the start of the run.
+///
+/// The rate never exceeds `rate_max`, because clients use their ratio as a probability.
 pub struct Throttle {
     rate: f64,
+    /// The rate at which the clients plan their requests.
     rate_max: f64,
     /// The rate never rises above this again. Each backlog lowers it.
     ceiling: f64,
     last_success: Duration,
     last_decrease: Duration,
+    /// The longest outage that has ended.
     longest_outage: Duration,
 }
 
@@ -57,12 +67,19 @@ impl Throttle {
 
     /// Lowers the rate, unless a partition or a normal failover explains the timeout.
     pub fn on_timeout(&mut self, sent: Duration, now: Duration) {
-        if self.last_success + FAILOVER < sent && self.last_decrease + DECREASE_PERIOD <= now {
-            self.rate = (self.rate / 2.0).max(RATE_MIN).min(self.rate_max);
-            self.last_decrease = now;
-            if self.has_backlog(sent) {
-                self.ceiling = (self.ceiling / 2.0).max(LONG_FAULT_RATE).min(self.rate_max);
-            }
+        // Requests that still succeed elsewhere keep `last_success` recent during a partition.
+        let is_explained = sent <= self.last_success + FAILOVER;
+        let has_just_decreased = now < self.last_decrease + DECREASE_PERIOD;
+        if is_explained || has_just_decreased {
+            return;
+        }
+
+        self.rate = (self.rate / 2.0).max(RATE_MIN).min(self.rate_max);
+        self.last_decrease = now;
+
+        // Returning to the rate that caused a backlog would cause the next one.
+        if self.has_backlog(sent) {
+            self.ceiling = (self.ceiling / 2.0).max(LONG_FAULT_RATE).min(self.rate_max);
         }
     }
 
