@@ -24,6 +24,7 @@ use super::phase::RunPhase;
 use super::tasks::{FinishedWorkload, Tasks};
 use super::workload::clients::RunClients;
 use super::workload::context::{RunContext, Settings};
+use super::workload::task_context::TaskContext;
 use super::workload::{final_reads, observer};
 use crate::plan::fault_plan::FaultPlan;
 use crate::shared::facts::{Fact, FactKind};
@@ -91,10 +92,10 @@ pub async fn run(
 
     // The first branch that completes cancels the others. The tasks are kept outside of the
     // branches, so that they can be shut down in order however the run ends.
-    let mut tasks = Tasks::default();
+    let mut tasks = Tasks::new(context.clone());
     let mut adapters = AdapterMonitor::default();
     let end = tokio::select! {
-        result = run_phases(&context, plan, system, &mut tasks, on_phase) => match result {
+        result = run_phases(plan, system, &mut tasks, on_phase) => match result {
             Ok(warnings) => RunEnd::Completed { warnings },
             Err(reason) => RunEnd::Failed(reason),
         },
@@ -107,7 +108,7 @@ pub async fn run(
     // The history ends before the tasks are aborted, because an aborted application gives up its
     // lock without recording that.
     let events = end_history(&context, &mut tasks, &end).await;
-    tasks.shut_down(&context).await;
+    tasks.shut_down().await;
     let (mut warnings, mut failure) = match end {
         RunEnd::Completed { warnings } => (warnings, None),
         RunEnd::Failed(reason) => (Vec::new(), Some(reason)),
@@ -166,17 +167,17 @@ async fn start(
 
 /// Runs the workload and the faults, and reads the final state. Returns warnings for the report.
 async fn run_phases(
-    context: &Arc<RunContext>,
     plan: &FaultPlan,
     system: &dyn System,
     tasks: &mut Tasks,
     on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> anyhow::Result<Vec<String>> {
+    let context = &tasks.context();
     let capabilities = system.capabilities();
     let workload_end = plan.length() - (plan.length() / 10).min(FINAL_READS_TIME_MAX);
 
     on_phase(RunPhase::Calm);
-    tasks.start(context, capabilities, plan.seed, workload_end);
+    tasks.start(capabilities, plan.seed, workload_end);
     nemesis::carry_out(context, plan, capabilities, on_phase).await?;
     let FinishedWorkload { mut callers, held } = tasks.finish_workload().await?;
     let outage = context.throttle().longest_outage(workload_end);
@@ -200,7 +201,7 @@ async fn run_phases(
 
 /// Waits until all nodes have the same local state, if the system shows that state. Returns a
 /// warning if the time runs out.
-async fn wait_for_convergence(context: &Arc<RunContext>, system: &dyn System) -> Vec<String> {
+async fn wait_for_convergence(context: &Arc<TaskContext>, system: &dyn System) -> Vec<String> {
     if !system.capabilities().views {
         return Vec::new();
     }

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::workload::agenda::PlannedKind;
 use super::workload::clients::{self, RandomLoad, RunClients};
 use super::workload::context::{ClientProcess, RunContext};
+use super::workload::task_context::TaskContext;
 use super::workload::used_keys::UsedKeys;
 use super::workload::{holders, observer, watchers};
 use crate::shared::system::Capabilities;
@@ -23,8 +25,11 @@ const TASK_FAILED: &str = "a task of the referee failed";
 /// The time that subtasks get to end after their parents were aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Default)]
 pub struct Tasks {
+    /// Every task and subtask has a clone of this.
+    context: Arc<TaskContext>,
+    /// Completes when `context` and all of its clones have been dropped.
+    context_dropped: oneshot::Receiver<()>,
     clients: JoinSet<ClientProcess>,
     /// Each holder also returns the names and groups that it used.
     holders: JoinSet<(ClientProcess, UsedKeys)>,
@@ -45,15 +50,31 @@ pub struct FinishedWorkload {
 }
 
 impl Tasks {
+    pub fn new(context: Arc<RunContext>) -> Self {
+        let (context, context_dropped) = TaskContext::lend(context);
+        Self {
+            context,
+            context_dropped,
+            clients: JoinSet::new(),
+            holders: JoinSet::new(),
+            applications: JoinSet::new(),
+            watchers: JoinSet::new(),
+            finish_watching: watch::Sender::new(false),
+            observers: JoinSet::new(),
+            ticks: JoinSet::new(),
+        }
+    }
+
+    /// Returns the context for tasks that are spawned elsewhere. [`shut_down`](Self::shut_down)
+    /// waits for those tasks too.
+    pub fn context(&self) -> Arc<TaskContext> {
+        self.context.clone()
+    }
+
     /// Starts every task that the system's capabilities allow. The workload lasts until `end`,
     /// which is a time since the start of the run.
-    pub fn start(
-        &mut self,
-        run: &Arc<RunContext>,
-        capabilities: Capabilities,
-        seed: u64,
-        end: Duration,
-    ) {
+    pub fn start(&mut self, capabilities: Capabilities, seed: u64, end: Duration) {
+        let run = &self.context;
         if capabilities.views {
             for node in run.running.nodes() {
                 self.observers.spawn(observer::observe_forever(run.clone(), node));
@@ -122,21 +143,22 @@ impl Tasks {
         self.ticks.shutdown().await;
     }
 
-    /// Aborts the workload, and waits until its tasks and subtasks have let go of the system.
-    pub async fn shut_down(mut self, context: &Arc<RunContext>) {
+    /// Aborts the workload, and waits until its tasks and subtasks have let go of the context. The
+    /// ticks must have been stopped before.
+    pub async fn shut_down(mut self) {
         self.clients.shutdown().await;
         self.holders.shutdown().await;
         self.applications.shutdown().await;
         self.watchers.shutdown().await;
         self.observers.shutdown().await;
 
-        let aborted = tokio::time::Instant::now();
-        while Arc::strong_count(context) > 1 && aborted.elapsed() < SHUTDOWN_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        // Only aborted subtasks are left. One that hangs must not cost us the history, so the wait
+        // is limited. The runner then cannot stop the system cleanly, and leaves it to be dropped.
+        drop(self.context);
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.context_dropped).await;
     }
 }
 
-async fn run_applications(run: Arc<RunContext>, end: Duration) {
+async fn run_applications(run: Arc<TaskContext>, end: Duration) {
     run.running.run_applications(run.clone(), run.instant(end)).await;
 }

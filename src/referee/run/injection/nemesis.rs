@@ -31,6 +31,7 @@ use super::probes::{self, ProbedPartition};
 use crate::plan::fault_plan::FaultPlan;
 use crate::run::phase::RunPhase;
 use crate::run::workload::context::RunContext;
+use crate::run::workload::task_context::TaskContext;
 use crate::shared::faults::actions::{ActionName, NodeEffect};
 use crate::shared::faults::schedule::{FORMAT, Fault, Schedule};
 use crate::shared::history::{FaultEvent, FaultState, HistoryEvent, Operation};
@@ -47,7 +48,7 @@ const UP_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Begins and ends all faults of the plan. Permanent faults are still active afterwards, and after
 /// an error any fault may be. `on_phase` is called with each phase.
 pub async fn carry_out(
-    run: &Arc<RunContext>,
+    run: &Arc<TaskContext>,
     plan: &FaultPlan,
     capabilities: Capabilities,
     on_phase: &(dyn Fn(RunPhase) + Sync),
@@ -91,7 +92,7 @@ fn repeats_a_kind(plan: &FaultPlan, step: &Fault) -> bool {
 
 /// The task that executes all steps of one fault.
 struct FaultTask {
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     /// True if the system has a leader to aim at.
     has_leader: bool,
     /// True if the fault is skipped while the cluster has a backlog. A simple Raft restarts the
@@ -165,7 +166,7 @@ async fn find_leader(run: &RunContext, at: Duration) -> Option<NodeId> {
 /// One step of a fault in one run.
 #[derive(Clone, Copy)]
 struct Injection<'a> {
-    run: &'a Arc<RunContext>,
+    run: &'a Arc<TaskContext>,
     fault: &'a Fault,
     /// The leader that was found before the fault's first step.
     leader: Option<NodeId>,

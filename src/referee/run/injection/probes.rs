@@ -12,8 +12,8 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::run::workload::context::RunContext;
 use crate::run::workload::observer::on_live_nodes;
+use crate::run::workload::task_context::TaskContext;
 use crate::shared::faults::actions::DirectedLink;
 use crate::shared::faults::active::ActiveFaults;
 use crate::shared::history::Operation;
@@ -43,7 +43,7 @@ type ProbeResults = BTreeMap<NodeId, anyhow::Result<Reach>>;
 /// the last results. `partition` lists the links that were just blocked. The error describes the
 /// remaining differences.
 pub async fn probe(
-    run: &Arc<RunContext>,
+    run: &Arc<TaskContext>,
     partition: &[DirectedLink],
     until: Option<Instant>,
 ) -> Result<ProbedPartition, String> {
@@ -77,7 +77,7 @@ pub async fn probe(
     }
 }
 
-async fn probe_links(run: Arc<RunContext>, node: NodeId) -> anyhow::Result<Reach> {
+async fn probe_links(run: Arc<TaskContext>, node: NodeId) -> anyhow::Result<Reach> {
     run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await
 }
 

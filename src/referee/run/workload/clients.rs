@@ -17,6 +17,7 @@ use super::agenda::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::generator::client_rng;
 use super::holders::{FencedWrite, HolderStep, HoldingClient};
+use super::task_context::TaskContext;
 use super::used_keys::UsedKeys;
 use crate::shared::system::{Capabilities, Completion};
 
@@ -88,7 +89,7 @@ pub struct RandomLoad {
 /// Performs random operations. Their times do not depend on response times: an operation that falls
 /// due while another is in flight is skipped, and not sent late.
 pub async fn make_random_calls(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     mut caller: ClientProcess,
     load: RandomLoad,
     end: Duration,
@@ -146,7 +147,7 @@ async fn make_random_call(run: &RunContext, caller: &mut ClientProcess) {
 
 /// Reads the keys that other nodes have just written.
 pub async fn make_immediate_reads(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     mut caller: ClientProcess,
     end: Duration,
 ) -> ClientProcess {
@@ -158,7 +159,7 @@ pub async fn make_immediate_reads(
 
 /// Performs the reads or the writes that are planned for the client's node.
 pub async fn make_planned_calls(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     mut caller: ClientProcess,
     kind: PlannedKind,
     end: Duration,
@@ -178,7 +179,7 @@ pub async fn make_planned_calls(
 
 /// Holds names under successive leases. Also returns the names and groups that it used.
 pub async fn hold_names(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     mut caller: ClientProcess,
     capabilities: Capabilities,
     seed: u64,

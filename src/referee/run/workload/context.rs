@@ -28,7 +28,6 @@ use crate::plan::fault_plan::FaultPlan;
 use crate::shared::deployment::{DEFAULT_TTL_MS, Regions};
 use crate::shared::faults::active::ActiveFaults;
 use crate::shared::history::{FailureCause, Operation, Process, Side};
-use crate::shared::noticed::{ApplicationHost, Noticed};
 use crate::shared::system::{Capabilities, Completion, Running, SystemClient};
 
 /// The time that the referee waits beyond an operation's deadline for the client to return.
@@ -293,32 +292,6 @@ impl RunContext {
 
     pub fn doubts(&self) -> MutexGuard<'_, BTreeSet<String>> {
         lock(&self.doubts)
-    }
-}
-
-impl ApplicationHost for RunContext {
-    fn ttl(&self) -> Duration {
-        self.settings.application_ttl
-    }
-
-    fn regions(&self) -> &Regions {
-        &self.regions
-    }
-
-    fn elapsed(&self) -> Duration {
-        self.now()
-    }
-
-    fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
-        self.active_faults().is_linked(one, other)
-    }
-
-    fn faults(&self) -> watch::Receiver<()> {
-        self.fault_began.subscribe()
-    }
-
-    fn record(&self, noticed: Noticed) {
-        self.recorder.application(noticed);
     }
 }
 

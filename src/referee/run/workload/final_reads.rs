@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::context::{ClientProcess, RunContext, next_node};
+use super::task_context::TaskContext;
 use super::used_keys::UsedKeys;
 use crate::shared::conventions::{READ_TRIES, RECOVERY_TIMEOUT};
 use crate::shared::history::Operation;
@@ -37,7 +38,7 @@ pub async fn wait_for_recovery(run: &RunContext, caller: &mut ClientProcess) {
 /// Reads every key that the workload has used. `held` has the keys of the lease holders. Returns
 /// the number of keys for which the time ran out.
 pub async fn read_everything(
-    run: &Arc<RunContext>,
+    run: &Arc<TaskContext>,
     mut callers: Vec<ClientProcess>,
     held: UsedKeys,
     guarantees: Guarantees,
@@ -93,7 +94,7 @@ struct ReadPolicy {
 
 /// Performs the reads of one client in order. Returns the number that were left at the deadline.
 async fn read_share(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     mut caller: ClientProcess,
     mut reads: VecDeque<Operation>,
     policy: ReadPolicy,

@@ -1,6 +1,7 @@
 //! The workload of a run, and its recording.
 //!
 //! - [`context`]: the state that the tasks of a run share
+//! - [`task_context`]: lends that state to the tasks
 //! - [`recorder`]: writes the history
 //! - [`clients`]: the client processes and their timing
 //! - [`generator`]: chooses random operations on names and groups
@@ -23,6 +24,7 @@ mod lin_kv;
 pub mod observer;
 pub mod recorder;
 pub mod resources;
+pub mod task_context;
 mod throttle;
 pub mod used_keys;
 pub mod watchers;

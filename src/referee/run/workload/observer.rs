@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::context::RunContext;
+use super::task_context::TaskContext;
 use crate::shared::history::{Conflict, FailureCause, OpFailure, Operation, Process, View};
 use crate::shared::noticed::APPLICATION_PREFIX;
 use crate::shared::system::Completion;
@@ -26,7 +27,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(150);
 const AGREEMENTS_NEEDED: u32 = 2;
 
 /// Observes one node until the task is aborted, except while the node is stopped.
-pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
+pub async fn observe_forever(run: Arc<TaskContext>, node: NodeId) {
     let mut ticks = interval(run.settings.view_period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -39,7 +40,7 @@ pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
 
 /// Observes all nodes until they agree twice in a row, or until the timeout. Then records every
 /// node's conflicts, and returns whether the nodes agreed. Agreement counts only after `min_wait`.
-pub async fn wait_for_agreement(run: &Arc<RunContext>, min_wait: Duration) -> bool {
+pub async fn wait_for_agreement(run: &Arc<TaskContext>, min_wait: Duration) -> bool {
     let deadline = Instant::now() + run.settings.agree_within;
     let earliest = Instant::now() + min_wait;
     let mut agreements = 0;
@@ -95,7 +96,7 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
 type NodeConflicts = Option<Vec<Conflict>>;
 
 /// Returns `None` if the read fails.
-async fn read_conflicts(run: Arc<RunContext>, node: NodeId) -> Option<NodeConflicts> {
+async fn read_conflicts(run: Arc<TaskContext>, node: NodeId) -> Option<NodeConflicts> {
     run.running.conflicts(node, Instant::now() + OBSERVATION_TIMEOUT).await.ok()
 }
 
@@ -137,8 +138,8 @@ fn have_same_conflicts(one: &NodeConflicts, other: &NodeConflicts) -> bool {
 
 /// Runs `operation` concurrently for every node that is up, and returns each node's result.
 pub async fn on_live_nodes<T, F>(
-    run: &Arc<RunContext>,
-    operation: impl Fn(Arc<RunContext>, NodeId) -> F,
+    run: &Arc<TaskContext>,
+    operation: impl Fn(Arc<TaskContext>, NodeId) -> F,
 ) -> BTreeMap<NodeId, T>
 where
     T: Send + 'static,

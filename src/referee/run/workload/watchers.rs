@@ -16,7 +16,8 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::context::{RunContext, next_node};
+use super::context::next_node;
+use super::task_context::TaskContext;
 use crate::shared::noticed::is_of_applications;
 use crate::shared::system::Watcher;
 use crate::shared::watched::{QUIET, WatcherEvent};
@@ -65,7 +66,7 @@ pub fn for_nodes(nodes: &[NodeId], prefix: &str) -> Vec<WatcherSettings> {
 
 /// Watches until `finish` becomes true, and then until the watcher has caught up or its time is up.
 pub async fn follow(
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     settings: WatcherSettings,
     finish: watch::Receiver<bool>,
 ) {
@@ -117,7 +118,7 @@ struct StreamTimeout {
 
 /// The state that a watcher keeps from one stream to the next.
 struct RunWatcher {
-    run: Arc<RunContext>,
+    run: Arc<TaskContext>,
     settings: WatcherSettings,
     node: NodeId,
     /// The position from which the next stream resumes. `None` asks for the current state.
