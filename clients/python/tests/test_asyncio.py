@@ -8,6 +8,7 @@ import threading
 import time
 
 import quorate
+from quorate.transport.request import Request
 
 from .servers import SOON, TTL, ClusterTest
 
@@ -92,6 +93,21 @@ class AsyncioTest(ClusterTest):
 
         asyncio.run(main())
         self.assertEqual(self.held(), [])
+
+    def test_a_lease_that_is_first_used_after_its_client_has_closed_is_revoked(self):
+        async def main():
+            client = self.client()
+            lease = client.lease(LONG)
+            client.close()
+            self.assertRaisesRegex(RuntimeError, "is closed", lease.register, self.name, "a")
+            return lease.id
+
+        request = Request("GET", f"leases/{asyncio.run(main())}")
+        other = self.client()
+        self.until(
+            "the lease is gone",
+            lambda: isinstance(other.call_timed(request, bool).result, quorate.Refused),
+        )
 
     def test_a_candidate_that_gave_up_does_not_win_later(self):
         async def lead():

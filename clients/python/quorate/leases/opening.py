@@ -57,8 +57,9 @@ class DeferredState(LeaseState):
                 return
 
             create(self)
-            start_keep_alives(self)
+            # If the client is closed, the next step closes the lease, which has to revoke it.
             self.is_revoked = False
+            start_keep_alives(self)
 
     def abandon_if_expired(self) -> None:
         # Asking whether the lease is lost must not create it.
