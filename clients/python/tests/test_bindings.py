@@ -247,6 +247,16 @@ class ReplacedLeaseTest(ClusterTest):
             self.assertNotEqual(leader.token, first)
         self.assertEqual((lost, self.held()), ([], []))
 
+    def test_only_holds_shows_before_the_deadline_that_a_name_is_being_restored(self):
+        leader = self.closing(self.own.election(self.name, "a", ttl=600).try_now())
+        former = leader.id
+        with mock.patch.object(repair, "restore_all"):
+            self.revoke(leader)
+            leader.state.keep_alive_in(0)
+            self.until("the lease is replaced", lambda: leader.id != former)
+            self.assertEqual(self.held(), [])
+            self.assertEqual((leader.valid, leader.holds(leader.entry)), (True, False))
+
     def test_a_loop_over_valid_does_not_end_silently(self):
         with self.assertRaises(quorate.LeaseLost):
             with self.own.election(self.name, "a", ttl=TTL) as leader:

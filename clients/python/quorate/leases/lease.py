@@ -30,8 +30,8 @@ class Lease:
     """A lease that its client keeps alive until it is closed or the process exits.
 
     The lease is valid for 90% of its TTL after the last acknowledged keep-alive was *sent*. So
-    `valid` becomes false before another process can acquire the lease's entries. `valid` reads the
-    clock, so it is accurate even right after the process or the machine was suspended.
+    `valid` becomes false before the lease can expire at a server. `valid` reads the clock, so it is
+    accurate even right after the process or the machine was suspended.
 
     Each keep-alive compares the fencing tokens that the server has for the lease with those that
     the client expects. A name that was deleted or taken over is lost, but the lease keeps its other
@@ -39,10 +39,11 @@ class Lease:
     since joined with the same member id. Losing a `required` entry loses the whole lease.
 
     In `cp`, a lease that has expired or was revoked is lost. In `ap`, it is replaced: this object
-    creates a lease with a new `id` and restores all entries, with new fencing tokens. So `valid`
-    can become true again, whereas `lost` is permanent. The former lease is never used again. It is
-    not revoked until `close`, because it may keep the entries visible on the other side of a
-    partition.
+    creates a lease with a new `id` and restores all entries, with new fencing tokens. Meanwhile
+    `holds` is false, but `valid` becomes false only if a name is still missing at the former
+    lease's deadline. `valid` can then become true again, whereas `lost` is permanent. The former
+    lease is never used again. It is not revoked until `close`, because it may keep the entries
+    visible on the other side of a partition.
 
     The attributes `state` and `exit_guard` are internal to this package.
     """
