@@ -4,8 +4,10 @@ with quorate.Client("http://127.0.0.1:7401").election("scheduler", owner="worker
     while leader.valid:
         work(leader.token)
 
-Applications need only the names that this module exports. Inside the package, each of these layers
-imports only the ones below it:
+Applications need only the names that this module exports. A member of those classes that begins
+with an underscore is internal, even if other modules of the package use it.
+
+Inside the package, each of these layers imports only the ones below it:
 
 - `client`: the entry point.
 - `recipes`: elections, groups, semaphores, shards and shared configuration.

@@ -92,13 +92,13 @@ class Client(Session):
         block exits. Afterwards, creating a lease or a watch raises `RuntimeError`.
         """
         # Handlers may still need the client during their grace period.
-        self.shared(RunningWorkers).stop_all()
+        self._shared(RunningWorkers).stop_all()
 
         # The flag comes first. A lease or watch that is created concurrently either sees the flag,
         # or is found below.
-        self.is_closed = True
-        self.shared(OpenWatches).close_all()
-        ending.close_with_client(self.shared(Renewer).leases())
+        self._is_closed = True
+        self._shared(OpenWatches).close_all()
+        ending.close_with_client(self._shared(Renewer).leases())
 
         for endpoint in self.endpoints.known():
             endpoint.close_idle()
@@ -107,10 +107,10 @@ class Client(Session):
         """Like `close`, for asyncio. It also waits for the elections and permits of other tasks.
         After a cancellation, it continues in the background."""
         await aio.in_thread("close", self.close)
-        await self.shared(InterruptedBlocks).wait_closed(self.timeout)
+        await self._shared(InterruptedBlocks).wait_closed(self.timeout)
 
     def __enter__(self) -> Client:
-        self.check_open()
+        self._check_open()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -169,7 +169,7 @@ class Client(Session):
 
     def _release(self, path: str, token: Token) -> bool:
         # If one of our leases holds the entry, it must not restore the entry afterwards.
-        for lease in self.shared(Renewer).leases():
+        for lease in self._shared(Renewer).leases():
             binding = lease.forget(path, token)
             if binding:
                 return ending.delete(lease, binding.entry, binding)
@@ -262,7 +262,7 @@ class Client(Session):
         With `initial`, the watch starts with the current state. With the `position` of another
         watch, it starts with the changes since that position.
         """
-        self.check_open()
+        self._check_open()
         wanted = _filters(names, name_prefixes, groups, group_prefixes)
         return Watch(self, wanted, initial, position)
 

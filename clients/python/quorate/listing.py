@@ -76,7 +76,7 @@ class Pages(Iterator[Entry]):
 
     def _warn_once(self) -> None:
         """Logs one warning for each series of unsure lists that the client gets."""
-        if self._client.was_last_list_sure and not self.is_sure:
+        if self._client._was_last_list_sure and not self.is_sure:
             reason = "the server is unsure, for example after a restart or in a network partition"
             log(logging.WARNING, f"A list of {self._key} may be incomplete, because {reason}.")
-        self._client.was_last_list_sure = self.is_sure
+        self._client._was_last_list_sure = self.is_sure

@@ -2,7 +2,8 @@
 
 Those layers send requests, have to know whether the client is closed, and keep objects for each
 client, such as thread pools. `Session` provides all three without knowing any of those layers, and
-`Client` extends it with the methods for applications.
+`Client` extends it with the methods for applications. `Client` inherits the members here, so they
+begin with an underscore, although those layers use them.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ class Session(Transport):
     def __init__(self, endpoints: Endpoints, mode: str, timeout: float) -> None:
         super().__init__(endpoints, mode, timeout)
         #: True once `Client.close` has stopped the workers. It never becomes false again.
-        self.is_closed = False
+        self._is_closed = False
         #: False if the last page of a list came from an unsure server, and a warning was logged.
-        self.was_last_list_sure = True
-        self._shared: PerProcess[dict[type, Any]] = PerProcess(dict)
+        self._was_last_list_sure = True
+        self._instances: PerProcess[dict[type, Any]] = PerProcess(dict)
 
-    def check_open(self) -> None:
+    def _check_open(self) -> None:
         """Raises `RuntimeError` if the client is closed."""
-        if self.is_closed:
+        if self._is_closed:
             raise RuntimeError(f"{self!r} is closed")
 
-    def shared(self, kind: type[T]) -> T:
+    def _shared(self, kind: type[T]) -> T:
         """Returns this client's only instance of a class, which the first call creates. A forked
         process gets an instance of its own, because it lacks its parent's threads."""
-        instances = self._shared.get()
+        instances = self._instances.get()
         if kind not in instances:
             # If two threads get here, both use the instance that was stored first.
             instances.setdefault(kind, kind())

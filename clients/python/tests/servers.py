@@ -98,9 +98,9 @@ class ClusterTest(WaitingTest):
     def keep_alives(self, lease, count):
         """Waits until `count` more keep-alives have extended a lease."""
         for _ in range(count):
-            sent = lease.state.validity.sent
+            sent = lease._state.validity.sent
             self.until(
-                "a keep-alive", lambda sent=sent: lease.check() or lease.state.validity.sent > sent
+                "a keep-alive", lambda sent=sent: lease.check() or lease._state.validity.sent > sent
             )
 
 

@@ -197,7 +197,7 @@ class ReplacedLeaseTest(ClusterTest):
 
         with mock.patch.object(self.own, "call", send_together):
             self.revoke(lease)
-            lease.state.keep_alive_in(0)
+            lease._state.keep_alive_in(0)
             self.until("both are back", lambda: len(self.held()) == 2)
         self.assertEqual(queries, {"reserve=false"})
 
@@ -207,14 +207,14 @@ class ReplacedLeaseTest(ClusterTest):
         member = lease.join(self.name, "a", meta={"x": 1})
         for entry, body in [(name, {"owner": "a"}), (member, {})]:
             self.other.call(Request("PUT", entry_path(entry), {**body, "lease": lease.id}), bool)
-        lease.state.keep_alive_in(0)
+        lease._state.keep_alive_in(0)
         self.until("both are repaired", lambda: all(entry.meta for entry in self.held()))
         self.assertEqual([entry.token for entry in self.held()], [name.token, member.token])
 
-        binding = lease.state.bindings.by_path[entry_path(name)]
+        binding = lease._state.bindings.by_path[entry_path(name)]
         binding.is_outdated = True
         self.other.unregister(self.name, name.token)
-        repair.restore(lease.state, binding, lease.id)
+        repair.restore(lease._state, binding, lease.id)
         self.assertIsNone(self.other.whereis(self.name))
 
     def test_a_request_that_finds_its_lease_gone_uses_the_replacement(self):
@@ -228,7 +228,7 @@ class ReplacedLeaseTest(ClusterTest):
             lease.register(self.name, "a")
             lease.join(self.name, "a")
             former = lease.id
-            lease.state.invalidate(former)
+            lease._state.invalidate(former)
             self.until("both moved", lambda: former not in [entry.lease for entry in self.held()])
             self.assertEqual([entry.lease for entry in self.held()], [lease.id] * 2)
             self.other.call(Request("GET", f"leases/{former}"), bool)
@@ -252,7 +252,7 @@ class ReplacedLeaseTest(ClusterTest):
         former = leader.id
         with mock.patch.object(repair, "restore_all"):
             self.revoke(leader)
-            leader.state.keep_alive_in(0)
+            leader._state.keep_alive_in(0)
             self.until("the lease is replaced", lambda: leader.id != former)
             self.assertEqual(self.held(), [])
             self.assertEqual((leader.valid, leader.holds(leader.entry)), (True, False))
@@ -286,7 +286,7 @@ class ReplacedLeaseTest(ClusterTest):
 
         def conflict(state, *arguments, **options):
             # The leases of earlier tests may still be repairing their entries.
-            if state is not lease.state:
+            if state is not lease._state:
                 return writes.put(state, *arguments, **options)
             return self.other.register(f"other/{self.name}", "a")
 
@@ -294,8 +294,8 @@ class ReplacedLeaseTest(ClusterTest):
         outage = mock.patch.object(self.own, "end", unreachable.end)
         outage.start()
         with mock.patch.object(repair, "put", conflict):
-            [binding] = lease.state.bindings.by_path.values()
-            renewal.handle_missing(lease.state, binding, entry.token, has_ended=False)
+            [binding] = lease._state.bindings.by_path.values()
+            renewal.handle_missing(lease._state, binding, entry.token, has_ended=False)
             self.assertIn("taken by 'b'", str(lease.wait_lost(SOON, entry=entry)))
         self.keep_alives(lease, 1)
         return lease, outage
@@ -311,7 +311,7 @@ class ReplacedLeaseTest(ClusterTest):
         self.assertRaises(quorate.NotApplied, lease.register, self.name, "a")
         outage.stop()
         entry = lease.register(self.name, "a")
-        self.until("the retries have ended", lambda: not lease.state.bindings.orphans)
+        self.until("the retries have ended", lambda: not lease._state.bindings.orphans)
         self.assertEqual(self.held(), [entry])
 
 

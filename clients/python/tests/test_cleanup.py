@@ -30,7 +30,7 @@ class CleanupTest(ClusterTest):
                 client.timeout, proxy.accepts = SOON, True
                 again = lease.register(entries[0].name, "a")
                 self.assertNotEqual(again.token, entries[0].token)
-                self.until("the retries have ended", lambda: not lease.state.bindings.orphans)
+                self.until("the retries have ended", lambda: not lease._state.bindings.orphans)
                 self.until("one name is left", lambda: [*client.names(self.name)] == [again])
 
     def test_a_dead_cluster_gets_one_release_at_a_time(self):

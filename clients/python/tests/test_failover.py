@@ -99,7 +99,7 @@ class FailoverTest(unittest.TestCase):
         lease = client.lease(60)
         self.addCleanup(lease.close)
         client.timeout = 0.2
-        self.assertEqual(renewal.send_keep_alive(lease.state, []).get().expires_in, 60)
+        self.assertEqual(renewal.send_keep_alive(lease._state, []).get().expires_in, 60)
 
     def test_a_silent_server_does_not_use_up_the_time_of_the_others(self):
         client = self.client(is_silent, GOOD)

@@ -72,6 +72,6 @@ class GroupsTest(ClusterTest):
                 os._exit(1)
         entry = self.client().register(self.name, "a")
         self.assertEqual((os.waitpid(child, 0)[1], view.next(SOON)), (0, [entry]))
-        thread = view.local_copy()._thread
+        thread = view._local_copy()._thread
         del view
         self.until("the thread has ended", lambda: not thread.is_alive())

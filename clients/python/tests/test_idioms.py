@@ -89,8 +89,8 @@ class IdiomsTest(ClusterTest):
             with client.election(self.name, "a", ttl=TTL) as leader:
                 client.close()
                 self.assertFalse(leader.valid)
-                sent = leader.state.validity.sent
-                self.until("a keep-alive", lambda: leader.state.validity.sent > sent)
+                sent = leader._state.validity.sent
+                self.until("a keep-alive", lambda: leader._state.validity.sent > sent)
                 self.assertEqual(self.held(), [leader.entry])
         self.assertEqual(self.held(), [])
 

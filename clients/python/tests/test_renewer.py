@@ -66,14 +66,14 @@ class RenewerTest(ClusterTest):
         ]
         # Leases share a batch only if they were last renewed at about the same time.
         for leader in [healthy, revoked, removed, slow]:
-            leader.state.keep_alive_in(0)
+            leader._state.keep_alive_in(0)
         self.keep_alives(slow, 1)
         requests.reset_mock()
 
         hang, check_tokens = self.hang(), renewal._check_tokens
 
         def check_or_hang(lease, digest):
-            return hang() if lease is slow.state else check_tokens(lease, digest)
+            return hang() if lease is slow._state else check_tokens(lease, digest)
 
         patch = mock.patch.object(renewal, "_check_tokens", check_or_hang)
         patch.start()
@@ -90,7 +90,7 @@ class RenewerTest(ClusterTest):
     def test_a_hanging_keep_alive_does_not_delay_another_lease(self):
         client = self.closing(self.client())
         with mock.patch.object(client, "call_keep_alive", self.hang()) as hanging:
-            client.lease(600).state.keep_alive_in(0)
+            client.lease(600)._state.keep_alive_in(0)
             self.until("the request hangs", lambda: hanging.called)
         self.keep_alives(client.lease(TTL), 1)
 

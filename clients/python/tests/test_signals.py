@@ -66,7 +66,7 @@ class SignalsTest(ClusterTest):
     def setUp(self):
         super().setUp()
         self.own = self.closing(self.client(urls=self.urls[:1]))
-        self.renewer = self.own.shared(Renewer)
+        self.renewer = self.own._shared(Renewer)
 
     def assert_never_leaks(self, function, returning=()):
         visited = set()

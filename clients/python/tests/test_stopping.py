@@ -88,11 +88,11 @@ class StoppingTest(ClusterTest):
         self.converge()
         queued_at = time.monotonic() - 1
         first.abandon(quorate.LeaseLost("lease_closed", ""))
-        ending.revoke(first.state, queued_at)
+        ending.revoke(first._state, queued_at)
 
         self.isolate_first_server()
         second.abandon(quorate.LeaseLost("lease_closed", ""))
-        ending.revoke(second.state, queued_at)
+        ending.revoke(second._state, queued_at)
         self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
 
     def test_a_close_revokes_a_former_lease_without_causing_a_failover(self):

@@ -149,7 +149,7 @@ class Block(Generic[Held]):
         if self._held is None:
             self._finish()
         else:
-            self._held.close_later(self._finish)
+            self._held._close_later(self._finish)
 
     def _finish(self) -> None:
         _blocks.get().open.discard(self)

@@ -21,7 +21,7 @@ class Closable(Protocol):
 class Releasable(Protocol):
     """An object that holds entries in the registry: a lease or a membership."""
 
-    def close_later(self, done: Callable[[], object]) -> None:
+    def _close_later(self, done: Callable[[], object]) -> None:
         """Starts the release without waiting, and calls `done` afterwards."""
 
 
@@ -59,6 +59,6 @@ class Stop:
     def release(self) -> None:
         """Releases what an interrupted acquisition has left behind, without waiting."""
         if self.lease:
-            self.lease.close_later(lambda: None)
+            self.lease._close_later(lambda: None)
         if self._watch:
             self._watch.close()

@@ -32,7 +32,7 @@ class Holdable(Releasable, Protocol):
     """The part of `Lease` that a block uses. `Lease` itself uses a block for `async with`."""
 
     @property
-    def state(self) -> LeaseState: ...
+    def _state(self) -> LeaseState: ...
 
     @property
     def valid(self) -> bool: ...
@@ -67,7 +67,7 @@ class LeaseBlock(Generic[AnyLease]):
         self._acquire = acquire
         self._on_lost = on_lost
         self._is_in_use = False
-        self.exit_guard = ExitGuard()
+        self._exit_guard = ExitGuard()
         self._lease: AnyLease
         self._block: Block[AnyLease]
 
@@ -80,7 +80,7 @@ class LeaseBlock(Generic[AnyLease]):
 
         # A nested attempt to enter must not release the lease of the block that is running.
         if not self._is_in_use:
-            self.exit_guard.arm(release)
+            self._exit_guard.arm(release)
 
         with self._entering():
             self._lease = acquire_or_release(self._acquire, stop, self._on_lost)
@@ -101,9 +101,9 @@ class LeaseBlock(Generic[AnyLease]):
             lease.__exit__(kind, error, trace)
         except LeaseLost:
             # The lease raises this error only after it has closed.
-            self.exit_guard.disarm()
+            self._exit_guard.disarm()
             raise
-        self.exit_guard.disarm()
+        self._exit_guard.disarm()
 
     async def __aenter__(self) -> AnyLease:
         with self._entering():
@@ -113,7 +113,7 @@ class LeaseBlock(Generic[AnyLease]):
                     await self._start_acquiring(block)
                     self._lease = await block.enter()
                     if self._lease.valid:
-                        _supervise_body(block, self._lease.state)
+                        _supervise_body(block, self._lease._state)
                         return _attach(self._lease, self._on_lost)
                 except BaseException:
                     block.release()
@@ -129,11 +129,11 @@ class LeaseBlock(Generic[AnyLease]):
         trace: TracebackType | None,
     ) -> None:
         self._is_in_use = False
-        lost = self._lease.state.error_at_exit()
+        lost = self._lease._state.error_at_exit()
 
         if _has_abandoned_thread(error):
             # The thread may still be working, so ask it to stop, and keep the lease for a while.
-            self._lease.state.interrupt(lost or losses.closed())
+            self._lease._state.interrupt(lost or losses.closed())
             self._block.release_after(GRACE)
             is_own_cancellation = self._block.uncancel(error)
         else:
@@ -198,7 +198,7 @@ def _supervise_body(block: Block[Any], lease: LeaseState) -> None:
     def on_client_closed() -> None:
         lease.interrupt()
         block.cancel_body(GRACE)
-        lease.client.shared(InterruptedBlocks).add(block)
+        lease.client._shared(InterruptedBlocks).add(block)
 
     ending.begin_work(lease, on_client_closed)
     lease.listen(on_lost)

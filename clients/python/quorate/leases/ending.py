@@ -79,7 +79,7 @@ def close_later(lease: LeaseState, done: Callable[[], object]) -> None:
             done()
 
     # A successor may be waiting for a name, which therefore goes ahead of queued members.
-    lease.client.shared(_Releases).pool.submit(finish, is_urgent=not lease.is_membership)
+    lease.client._shared(_Releases).pool.submit(finish, is_urgent=not lease.is_membership)
 
 
 def close_with_client(leases: list[LeaseState]) -> None:
@@ -108,9 +108,9 @@ def begin_work(lease: LeaseState, stop_work: Callable[[], object]) -> None:
 
 def raise_if_client_closed(lease: LeaseState) -> None:
     """Closes a lease that a concurrent `Client.close` may have missed, and raises an error."""
-    if lease.client.is_closed:
+    if lease.client._is_closed:
         close(lease, timeout=0)
-        lease.client.check_open()
+        lease.client._check_open()
 
 
 def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
@@ -126,7 +126,7 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
         attempt = functools.partial(_revoke, lease, lease.ids(), lease.bindings.copy(), queued_at)
 
     # In an outage, thousands of queued revocations must not time out one after another.
-    releases = lease.client.shared(_Releases)
+    releases = lease.client._shared(_Releases)
     error = releases.breaker.outage_since(queued_at)
     if not error:
         try:
@@ -146,7 +146,7 @@ def _revoke(lease: LeaseState, ids: list[str], bindings: list[Binding], queued_a
     deadline = time.monotonic() + client.timeout
 
     if client.mode == "ap":
-        if not client.shared(_Releases).shortcut.revoke(client, ids, queued_at):
+        if not client._shared(_Releases).shortcut.revoke(client, ids, queued_at):
             Broadcast(client, deadline).revoke(ids, bindings)
     else:
         # A member stays on a former lease that has survived an outage, until it has rejoined.
@@ -228,7 +228,7 @@ def delete_later(lease: LeaseState, entry: Entry, attempt: Callable[[float], obj
         with lease.lock:
             del lease.bindings.orphans[orphan]
 
-    lease.client.shared(_Releases).cleanup.add(retry, is_urgent=bool(entry.name))
+    lease.client._shared(_Releases).cleanup.add(retry, is_urgent=bool(entry.name))
 
 
 def finish_deleting(lease: LeaseState, path: str, deadline: float) -> None:

@@ -44,76 +44,75 @@ class Lease:
     lease's deadline. `valid` can then become true again, whereas `lost` is permanent. The former
     lease is never used again. It is not revoked until `close`, because it may keep the entries
     visible on the other side of a partition.
-
-    The attributes `state` and `exit_guard` are internal to this package.
     """
 
     def __init__(
         self, client: Session, ttl: float, timeout: float | None = None, stop: Stop | None = None
     ) -> None:
         """Creates the lease at a server. The `acquire` of a `LeaseBlock` passes its `stop` on."""
-        client.check_open()
+        client._check_open()
         self.ttl = ttl
-        self.state = self._new_state(client, ttl)
-        self.exit_guard = ExitGuard()
+        self._state = self._new_state(client, ttl)
+        self._exit_guard = ExitGuard()
         self._block: LeaseBlock[Lease] | None = None
         self._open(timeout, stop)
 
     def _new_state(self, client: Session, ttl: float) -> LeaseState:
-        return LeaseState(client, client.shared(Renewer), ttl)
+        return LeaseState(client, client._shared(Renewer), ttl)
 
     def _open(self, timeout: float | None, stop: Stop | None) -> None:
-        opening.create(self.state, timeout)
+        opening.create(self._state, timeout)
 
         # Once the keep-alives have begun, an exception from a signal handler would leak the lease
         # unless the caller can find it.
         if stop:
             stop.lease = self
-        opening.start_keep_alives(self.state)
+        opening.start_keep_alives(self._state)
 
     def __repr__(self) -> str:
         status = "lost" if self.lost else f"{self.remaining:.1f} s left"
-        return f"<{type(self).__name__} {self.state.subject()}, {status}>"
+        return f"<{type(self).__name__} {self._state.subject()}, {status}>"
 
     @property
     def id(self) -> str:
         """The id of the current lease, which changes when the lease is replaced."""
-        return self.state.id
+        return self._state.id
 
     @property
     def lost(self) -> LeaseLost | None:
         """The reason why the lease will never be valid again, or None."""
-        return self.state.lost()
+        return self._state.lost()
 
     @property
     def valid(self) -> bool:
         """True while a keep-alive has confirmed the lease in time. `holds` checks an entry."""
         # A `with` block whose body has last seen false raises `LeaseLost` on exit.
-        is_valid = self.state.was_valid_at_last_check = self.remaining > 0
+        is_valid = self._state.was_valid_at_last_check = self.remaining > 0
         return is_valid
 
     @property
     def remaining(self) -> float:
         """The number of seconds for which the lease stays valid without another keep-alive."""
-        return self.state.remaining()
+        return self._state.remaining()
 
     @property
     def entries(self) -> list[Entry]:
         """The names and memberships that the lease holds, with their current fencing tokens."""
-        return [binding.entry for binding in self.state.bindings.all() if binding.token is not None]
+        bindings = self._state.bindings.all()
+        return [binding.entry for binding in bindings if binding.token is not None]
 
     def holds(self, entry: Entry) -> bool:
         """Returns true while a keep-alive has confirmed in time that the lease holds this entry."""
         if self.lost:
             return False
-        with self.state.lock:
-            binding = self.state.bindings.find(entry_path(entry), entry.token)
-            return bool(binding and binding.token is not None and self.state.is_alive())
+        with self._state.lock:
+            binding = self._state.bindings.find(entry_path(entry), entry.token)
+            return bool(binding and binding.token is not None and self._state.is_alive())
 
     def check(self, entry: Entry | None = None) -> None:
         """Raises `LeaseLost` if `entry` is not held or, without one, if the lease is invalid."""
         if entry and not self.holds(entry):
-            loss = self.state.loss_of(entry)
+            loss = self._state.loss_of(entry)
             raise loss or losses.entry_lost(entry, "is not confirmed by the registry")
         if not entry and not self.valid:
             raise self.lost or losses.expired()
@@ -123,7 +122,7 @@ class Lease:
     ) -> LeaseLost | None:
         """Waits until the lease is lost or closed, or until `entry` is lost or released. Returns
         the reason, or None after `timeout` seconds."""
-        state = self.state
+        state = self._state
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
 
         # In a forked process, the first check ends the loop before the lock is taken.
@@ -144,8 +143,8 @@ class Lease:
 
         if callback is losses.end_process:
             # `end_process` prints the reason itself.
-            self.state.logs_loss = False
-        self.state.listen(notify)
+            self._state.logs_loss = False
+        self._state.listen(notify)
 
     def register(
         self,
@@ -162,7 +161,7 @@ class Lease:
         provides no mutual exclusion between threads that share the lease.
         """
         body = {"owner": owner, "meta": copy_meta(meta)}
-        return writes.bind(self.state, name_path(name), body, required=required, timeout=timeout)
+        return writes.bind(self._state, name_path(name), body, required=required, timeout=timeout)
 
     def join(
         self,
@@ -179,7 +178,7 @@ class Lease:
         """
         path = member_path(group, member)
         body = {"meta": copy_meta(meta)}
-        return writes.bind(self.state, path, body, required=required, timeout=timeout)
+        return writes.bind(self._state, path, body, required=required, timeout=timeout)
 
     def release(self, entry: Entry) -> bool:
         """Releases one name or membership, and keeps the lease's other entries.
@@ -188,31 +187,31 @@ class Lease:
         member id has it. If no server responds, raises the error and keeps trying in the
         background, so stop relying on the entry in any case.
         """
-        if self.state.is_foreign():
+        if self._state.is_foreign():
             return False
 
         # If the entry has been restored, its binding has a newer grant than the caller knows.
-        binding = self.state.forget(entry_path(entry), entry.token)
-        return ending.delete(self.state, binding.entry if binding else entry, binding)
+        binding = self._state.forget(entry_path(entry), entry.token)
+        return ending.delete(self._state, binding.entry if binding else entry, binding)
 
     def abandon(self, reason: LeaseLost) -> None:
         """Marks the lease as lost and stops its keep-alives. Its entries stay in the registry until
         `close` or until the lease expires, which gives the work under the lease time to stop."""
-        self.state.abandon(reason)
+        self._state.abandon(reason)
 
     def close(self, timeout: float | None = None) -> None:
         """Revokes the lease and all its entries. If that takes longer than `timeout` seconds or
         the client's timeout, the client keeps trying in the background.
         """
-        ending.close(self.state, timeout)
+        ending.close(self._state, timeout)
 
-    def close_later(self, done: Callable[[], object]) -> None:
+    def _close_later(self, done: Callable[[], object]) -> None:
         """Like `close`, but does not wait. Calls `done` once `close` would have returned."""
-        ending.close_later(self.state, done)
+        ending.close_later(self._state, done)
 
     def __enter__(self: Self) -> Self:
-        self.exit_guard.arm(lambda: self.close_later(lambda: None))
-        ending.begin_work(self.state, self.state.interrupt)
+        self._exit_guard.arm(lambda: self._close_later(lambda: None))
+        ending.begin_work(self._state, self._state.interrupt)
         return self
 
     @guarded
@@ -222,9 +221,9 @@ class Lease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        lost = self.state.error_at_exit()
+        lost = self._state.error_at_exit()
         self.close()
-        self.exit_guard.disarm()
+        self._exit_guard.disarm()
 
         if lost and error is None:
             raise lost
@@ -249,17 +248,17 @@ class Lease:
 class DeferredLease(Lease):
     """A lease that is created only when it is needed, so that `async with` can use a thread."""
 
-    state: DeferredState
+    _state: DeferredState
 
     def _new_state(self, client: Session, ttl: float) -> LeaseState:
-        return DeferredState(client, client.shared(Renewer), ttl)
+        return DeferredState(client, client._shared(Renewer), ttl)
 
     def _open(self, timeout: float | None, stop: Stop | None) -> None:
         """Does nothing, because the state creates the lease on its first use."""
 
     def __repr__(self) -> str:
-        return super().__repr__() if self.state.is_created() else "<Lease, not created yet>"
+        return super().__repr__() if self._state.is_created() else "<Lease, not created yet>"
 
     def _acquire(self) -> Lease:
-        self.state.create_once()
+        self._state.create_once()
         return super()._acquire()

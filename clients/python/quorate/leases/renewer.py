@@ -146,7 +146,7 @@ class Renewer:
         ended = []
         batches: dict[int, list[LeaseState]] = defaultdict(list)
         for lease in _due_or_nearly_due(due, at):
-            timeout = lease.client.keep_alive_timeout(lease.validity.remaining(at))
+            timeout = lease.client._keep_alive_timeout(lease.validity.remaining(at))
             if timeout:
                 # A batch has one timeout, so its leases must have about the same time left. These
                 # classes are a factor of the square root of 2 apart.

@@ -36,13 +36,13 @@ RETURN_MAX = 7.0
 class Leader(Lease):
     """The lease of a process that holds a name."""
 
-    #: The lease's record of the name, which `Election` sets. It is internal to this package.
-    binding: Binding
+    #: The lease's record of the name, which `Election` sets.
+    _binding: Binding
 
     @property
     def entry(self) -> Entry:
         """The entry of the name."""
-        return self.binding.entry
+        return self._binding.entry
 
     @property
     def token(self) -> Token:
@@ -90,7 +90,7 @@ class Election(LeaseBlock[Leader]):
         return acquire_or_release(lambda stop: self._campaign(stop, timeout), Stop(), self._on_lost)
 
     async def _start_acquiring(self, block: Block[Leader]) -> None:
-        block.start(self._campaign, self._client.shared(AcquisitionPool))
+        block.start(self._campaign, self._client._shared(AcquisitionPool))
 
     def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
@@ -106,10 +106,10 @@ class Election(LeaseBlock[Leader]):
                 error = raised
 
             # Only a taken name or an outage is worth waiting for, and that may take long.
-            self._client.check_open()
+            self._client._check_open()
             if not error.current and not self._client.is_transient(error):
                 raise error
-            self._client.shared(AcquisitionPool).detach()
+            self._client._shared(AcquisitionPool).detach()
 
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
             is_silent = time.monotonic() < log_at
@@ -135,7 +135,7 @@ class Election(LeaseBlock[Leader]):
             # In `ap`, a short timeout would make the server skip the reservation (protocol A16).
             timeout = math.inf if self._client.mode == "ap" else deadline - time.monotonic()
             leader.register(self.name, self.owner, meta=self._meta, required=True, timeout=timeout)
-            leader.binding = leader.state.bindings.by_path[name_path(self.name)]
+            leader._binding = leader._state.bindings.by_path[name_path(self.name)]
             leader.check()
         except BaseException:
             # The name may have been granted despite the error, so revoke the lease.
@@ -150,7 +150,7 @@ class Election(LeaseBlock[Leader]):
         """Waits until the name may be free, but no longer than `deadline`. Also returns at
         `retry_at`, unless the servers may have restarted. `position` is that of the rejection.
         """
-        self._client.check_open()
+        self._client._check_open()
         filters = [("name", self.name)]
 
         if self._client.mode == "cp":
@@ -189,7 +189,7 @@ def _wait_in_ap(watch: Watch, stop: Stop, retry_at: float, deadline: float) -> N
         elif event.kind == "stalled":
             # Do not try to register now. The request would wait for the servers to return, and
             # could take the name before its holder has restored it.
-            watch.resync()
+            watch._resync()
         elif event.kind == "resync":
             # The state that follows decides when to try again.
             is_listed = False

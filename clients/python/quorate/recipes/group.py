@@ -108,7 +108,7 @@ class Membership:
         self._lock = threading.Lock()
 
         self._block: aio.Block[Membership] | None = None
-        self.exit_guard = ExitGuard()
+        self._exit_guard = ExitGuard()
 
         loop = aio.running_loop()
         if loop:
@@ -125,9 +125,9 @@ class Membership:
         return bool(self._lease and self._entry and self._lease.holds(self._entry))
 
     @property
-    def last_entry(self) -> Entry | None:
+    def _last_entry(self) -> Entry | None:
         """The entry of the latest join or rejoin, if any. It may since have been removed."""
-        bindings = self._lease.state.bindings.all() if self._lease else []
+        bindings = self._lease._state.bindings.all() if self._lease else []
         return bindings[0].entry if bindings else None
 
     def wait_joined(self, timeout: float | None = None) -> bool:
@@ -140,7 +140,7 @@ class Membership:
                 raise error
 
             left = deadline - time.monotonic()
-            if self._is_closed or self._client.is_closed or left <= 0:
+            if self._is_closed or self._client._is_closed or left <= 0:
                 return False
             time.sleep(min(left, POLL_PERIOD))
         return True
@@ -167,22 +167,22 @@ class Membership:
         if self._lease:
             self._lease.close()
 
-    def close_later(self, done: Callable[[], object]) -> None:
+    def _close_later(self, done: Callable[[], object]) -> None:
         """Like `close`, but does not wait. Calls `done` once `close` would have returned."""
         self._is_closed = True
         if self._lease:
-            self._lease.close_later(done)
+            self._lease._close_later(done)
         else:
             done()
 
     def __enter__(self) -> Membership:
-        self.exit_guard.arm(lambda: self.close_later(lambda: None))
+        self._exit_guard.arm(lambda: self._close_later(lambda: None))
         return self._start()
 
     @guarded
     def __exit__(self, *_: object) -> None:
         self.close()
-        self.exit_guard.disarm()
+        self._exit_guard.disarm()
 
     async def __aenter__(self) -> Membership:
         if self._block:
@@ -194,7 +194,7 @@ class Membership:
             return self if stop.wait() else self._start(queued_at)
 
         self._block = aio.Block()
-        self._block.start(join, self._client.shared(_Joins).first_attempts)
+        self._block.start(join, self._client._shared(_Joins).first_attempts)
         return await self._block.enter()
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
@@ -235,7 +235,7 @@ class Membership:
 
     def _join_unless_outage(self, queued_at: float) -> None:
         # In an outage, thousands of queued joins must not time out one after another.
-        breaker = self._client.shared(_Joins).breaker
+        breaker = self._client._shared(_Joins).breaker
         if cause := breaker.outage_since(queued_at):
             raise NotApplied(cause.code, cause.title, cause.detail, cause.endpoint, retryable=True)
 
@@ -262,18 +262,18 @@ class Membership:
         # A concurrent `close` may have missed the lease or its entry.
         if self._is_closed:
             self._lease.abandon(losses.closed())
-            ending.revoke(self._lease.state)
+            ending.revoke(self._lease._state)
 
     def _can_retry(self, error: Error) -> bool:
         # A lease whose creation had an unknown outcome expires with nothing bound to it.
         return self._client.is_transient(error) or error.outcome == "unknown"
 
     def _queue_retry(self) -> None:
-        self._client.shared(_Joins).retries.submit(self._retry)
+        self._client._shared(_Joins).retries.submit(self._retry)
 
     def _retry(self) -> None:
         """Retries even after a rejection, because an operator may still fix the permissions."""
-        if self._is_closed or self._client.is_closed:
+        if self._is_closed or self._client._is_closed:
             return
         try:
             self._join()
@@ -294,11 +294,11 @@ class _MemberLease(Lease):
     """The lease of one membership, which is replaced in `cp` too."""
 
     def _new_state(self, client: Session, ttl: float) -> LeaseState:
-        return LeaseState(client, client.shared(Renewer), ttl, is_membership=True)
+        return LeaseState(client, client._shared(Renewer), ttl, is_membership=True)
 
     def set_meta(self, entry: Entry, meta: Meta) -> None:
         """Writes metadata as a repair, which yields to a later process with the same member id."""
-        state = self.state
+        state = self._state
         body = {"meta": copy_meta(meta)}
         with state.lock:
             if self.lost:

@@ -112,7 +112,7 @@ class _Waiter:
         self, client: Session, semaphore: Semaphore, stop: Stop, timeout: float | None
     ) -> None:
         self._client = client
-        self._pool = client.shared(AcquisitionPool)
+        self._pool = client._shared(AcquisitionPool)
         self._slot = Slot((client, semaphore.name), semaphore.limit + EXTRA_WAITERS)
         self._semaphore = semaphore
         self._stop = stop
@@ -167,7 +167,7 @@ class _Waiter:
             try:
                 return self._queue()
             except Error as error:
-                self._client.check_open()
+                self._client._check_open()
                 if not self._client.is_transient(error):
                     raise
 
@@ -185,7 +185,7 @@ class _Waiter:
         permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
 
         try:
-            view = self._client.shared(_SharedViews).open(self._client, semaphore, permit)
+            view = self._client._shared(_SharedViews).open(self._client, semaphore, permit)
             meta = {"limit": semaphore.limit}
             own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
             self._wait_for_turn(permit, own, view)
@@ -204,7 +204,7 @@ class _Waiter:
             newest = view.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
             if newest is not None:
                 entries = newest
-            self._client.check_open()
+            self._client._check_open()
             permit.check()
 
             # Only a view that lists this waiter is sure to list all earlier members.
@@ -275,7 +275,7 @@ class _Waiter:
                 permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
 
         view.listeners.add(check)
-        permit.state.listen(lambda _: view.listeners.discard(check))
+        permit._state.listen(lambda _: view.listeners.discard(check))
         check()
 
     def _time_left(self) -> float:
@@ -322,14 +322,14 @@ class _SharedViews:
         with self._lock:
             shared = self._views.get(key)
             # A view that has failed never recovers.
-            if not shared or shared.view.local_copy().error:
+            if not shared or shared.view._local_copy().error:
                 filters = [("name", semaphore.name), ("group", _queue_group(semaphore))]
                 shared = _SharedView(View(client, filters, grace=semaphore.ttl), set())
                 self._views[key] = shared
             shared.users.add(permit)
 
-        permit.state.listen(lambda _: self._leave(key, shared, permit))
-        return shared.view.local_copy()
+        permit._state.listen(lambda _: self._leave(key, shared, permit))
+        return shared.view._local_copy()
 
     def _leave(self, key: tuple[str, float], shared: _SharedView, permit: Permit) -> None:
         with self._lock:

@@ -17,7 +17,7 @@ Exit = TypeVar("Exit", bound=Callable[..., None])
 
 
 class ExitGuard:
-    """The guard of one context manager, which stores it as `exit_guard`."""
+    """The guard of one context manager, which stores it as `_exit_guard`."""
 
     def __init__(self) -> None:
         #: Returns the result of the latest lookup of `__exit__`, while anything refers to it.
@@ -49,7 +49,7 @@ class _GuardedExit:
 
         # The interpreter may unpack and drop a bound method before calling it, but not a partial.
         method = functools.partial(self._function, manager)
-        manager.exit_guard.looked_up = weakref.ref(method)
+        manager._exit_guard.looked_up = weakref.ref(method)
         return method
 
 

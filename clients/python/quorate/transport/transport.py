@@ -82,13 +82,13 @@ class Transport:
         self, request: Request, read: Callable[[Any], T], timeout: float
     ) -> Reply[T]:
         """Sends a keep-alive, which may take longer than the client's timeout."""
-        deadline = time.monotonic() + self.keep_alive_timeout(timeout)
+        deadline = time.monotonic() + self._keep_alive_timeout(timeout)
         reply = self._send_with_failover(request, read, deadline)
         if reply.health < Health.SURE:
             self.endpoints.find_better(Health.UNSURE, timeout=0)
         return reply
 
-    def keep_alive_timeout(self, remaining: float) -> float:
+    def _keep_alive_timeout(self, remaining: float) -> float:
         """Returns the timeout of a keep-alive whose lease has `remaining` seconds left."""
         return min(max(self.timeout, KEEP_ALIVE_TIMEOUT), remaining)
 

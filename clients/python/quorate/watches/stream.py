@@ -93,7 +93,7 @@ class Stream:
 
     def receive(self, deadline: float, stop: Stop) -> None:
         """Reads until an event is queued. It notices `stop` at the next heartbeat."""
-        while not self.is_closed and not self._client.is_closed:
+        while not self.is_closed and not self._client._is_closed:
             now = time.monotonic()
             if self._events or now >= deadline or stop.wait():
                 return

@@ -31,7 +31,7 @@ class View:
     """
 
     def __init__(self, client: Session, wanted: Filters, grace: float = 0.0) -> None:
-        client.check_open()
+        client._check_open()
         self._client = client
         self._grace = grace
         self._wanted = wanted
@@ -40,7 +40,7 @@ class View:
         #: The list that `next` has returned last.
         self._returned: list[Entry] | None = None
         self._is_closed = False
-        client.shared(OpenWatches).add(self)
+        client._shared(OpenWatches).add(self)
 
     def __repr__(self) -> str:
         return f"<View {self._wanted or 'of everything'}>"
@@ -49,7 +49,7 @@ class View:
     def entries(self) -> Listing:
         """The newest list, without a request. Only the first read waits for the registry, and
         raises `TimeoutError` after the client's timeout."""
-        copy = self.local_copy()
+        copy = self._local_copy()
         entries = copy.wait_for_change(None, self._client.timeout)
         if copy.is_closed:
             raise RuntimeError(f"{self!r} is closed: read it inside its `with` block")
@@ -60,7 +60,7 @@ class View:
     def next(self, timeout: float | None = None) -> Listing | None:
         """Waits until the list differs from the one that this method returned last. Returns None
         after `timeout` seconds, or if the view is closed."""
-        entries = self.local_copy().wait_for_change(self._returned, timeout)
+        entries = self._local_copy().wait_for_change(self._returned, timeout)
         if entries is None:
             return None
         self._returned = entries
@@ -74,7 +74,7 @@ class View:
 
     def __iter__(self) -> Iterator[Listing]:
         known = None
-        while (known := self.local_copy().wait_for_change(known, None)) is not None:
+        while (known := self._local_copy().wait_for_change(known, None)) is not None:
             yield known.copy()
 
     def __next__(self) -> Listing:
@@ -88,7 +88,7 @@ class View:
 
         async def read() -> Listing:
             nonlocal known
-            known = await self.local_copy().wait_for_change_async(known)
+            known = await self._local_copy().wait_for_change_async(known)
             if known is None:
                 raise StopAsyncIteration
             return known.copy()
@@ -107,8 +107,8 @@ class View:
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    def local_copy(self) -> LocalCopy:
-        """Returns this process's copy, which the first call creates. Only recipes need it."""
+    def _local_copy(self) -> LocalCopy:
+        """Returns this process's copy, which the first call creates."""
         process = os.getpid()
         if process in self._copies:
             return self._copies[process]
@@ -123,6 +123,6 @@ class View:
         finalizer.atexit = False
 
         # An earlier or concurrent `close` has missed this copy.
-        if self._is_closed or self._client.is_closed:
+        if self._is_closed or self._client._is_closed:
             self.close()
         return self._copies[process]

@@ -51,7 +51,7 @@ class Watch:
         self._stream = Stream(client, wanted, initial, position, grace)
         #: The thread of a cancelled task may still be reading when the next reader arrives.
         self._reading = PerProcess(threading.Lock)
-        client.shared(OpenWatches).add(self)
+        client._shared(OpenWatches).add(self)
 
     def __repr__(self) -> str:
         return repr(self._stream)
@@ -71,7 +71,7 @@ class Watch:
             if event or self._stream.is_closed or time.monotonic() >= deadline:
                 return event
 
-    def resync(self) -> None:
+    def _resync(self) -> None:
         """Delivers `resync` after the events that have already arrived. With `initial`, the current
         state follows. Only the thread that reads the watch may call this."""
         self._stream.resync()
@@ -124,7 +124,7 @@ class Watch:
 
         try:
             if self._stream.adopt_if_forked():
-                self._client.shared(OpenWatches).add(self)
+                self._client._shared(OpenWatches).add(self)
             self._stream.receive(deadline, stop)
         finally:
             reading.release()

@@ -52,7 +52,7 @@ class Claim:
 
         try:
             leader = election.try_now()
-            ending.begin_work(leader.state, self._stop_and_wake)
+            ending.begin_work(leader._state, self._stop_and_wake)
         except Exception as error:
             is_taken = isinstance(error, Error) and error.code == "name_taken"
             self.retry_at = time.monotonic() + (TAKEN_PAUSE if is_taken else RETRY_PAUSE)
@@ -61,7 +61,7 @@ class Claim:
             self._end()
             return
 
-        leader.state.listen(lambda _: self._stop_and_wake())
+        leader._state.listen(lambda _: self._stop_and_wake())
         self.leader = leader
         worker.report_success()
         worker.wake()
@@ -79,7 +79,7 @@ class Claim:
 
         self.is_wanted = False
         self.is_releasing = True
-        self.leader.close_later(self._end)
+        self.leader._close_later(self._end)
 
     def _stop_and_wake(self) -> None:
         self.stop()

@@ -39,11 +39,11 @@ class Shard:
     To test a handler without a server, pass it `Shard(index, token)`, and call `stop`.
     """
 
-    def __init__(self, index: int, token: int, *, lease: Lease | None = None) -> None:
+    def __init__(self, index: int, token: int, *, _lease: Lease | None = None) -> None:
         self.index = index
         #: The fencing token, which is greater than that of every earlier owner of this shard.
         self.token = token
-        self._lease = lease
+        self._lease = _lease
         self._stopping = aio.Signal()
 
     def __repr__(self) -> str:

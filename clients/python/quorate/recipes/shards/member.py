@@ -67,7 +67,7 @@ class Member:
     def _token(self) -> int:
         # A write may reset the attribute at any time.
         membership = self._membership
-        entry = membership.last_entry if membership else None
+        entry = membership._last_entry if membership else None
         return int(entry.token) if entry else NO_TOKEN
 
     def _write(self, meta: Meta, must_join: bool) -> None:

@@ -57,7 +57,7 @@ class Coordinator:
 
         filters = [("name_prefix", settings.shard_prefix()), ("group", settings.group())]
         self._view = View(worker.client, filters, grace=settings.ttl)
-        self._view.local_copy().listeners.add(worker.wake)
+        self._view._local_copy().listeners.add(worker.wake)
 
         #: The decision for the latest view.
         self._decision = Decision()
@@ -264,5 +264,5 @@ class Coordinator:
                 continue
             # Only a view that contains this claim is sure to contain all earlier claims.
             if self._tokens.get(claim.name) == claim.leader.token:
-                shard = Shard(claim.index, int(claim.leader.token), lease=claim.leader)
+                shard = Shard(claim.index, int(claim.leader.token), _lease=claim.leader)
                 claim.handler = self._start_handler(shard)

@@ -126,7 +126,7 @@ class Shards:
         background.start("shards", lambda: self._coordinate(coordinator))
 
     def _coordinate(self, coordinator: Coordinator) -> None:
-        running = self._worker.client.shared(RunningWorkers)
+        running = self._worker.client._shared(RunningWorkers)
         running.workers.add(self._worker)
         try:
             coordinator.run()

@@ -63,7 +63,7 @@ class Worker:
 
     def is_running(self) -> bool:
         """Returns false if the worker has to give up its shards."""
-        is_closed = self.client.is_closed or (self.loop and self.loop.is_closed())
+        is_closed = self.client._is_closed or (self.loop and self.loop.is_closed())
         return not (self._is_stopped or self.error or is_closed)
 
     def stop(self) -> None:
