@@ -25,7 +25,7 @@ class Releasable(Protocol):
         """Starts the release without waiting, and calls `done` afterwards."""
 
 
-Watched = TypeVar("Watched", bound=Closable)
+AnyClosable = TypeVar("AnyClosable", bound=Closable)
 
 
 class Stop:
@@ -34,24 +34,25 @@ class Stop:
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
         self._event = threading.Event()
-        self._watch: Closable | None = None
+        #: The object that the thread waits on, as it was last passed to `closes`.
+        self._awaited: Closable | None = None
         #: The lease that the thread is acquiring. It is recorded before its keep-alives begin.
         self.lease: Releasable | None = None
 
     def set(self) -> None:
         """Asks the thread to stop, and interrupts its current wait."""
         self._event.set()
-        if self._watch:
-            self._watch.close()
+        if self._awaited:
+            self._awaited.close()
 
     def wait(self, timeout: float = 0.0) -> bool:
         """Waits up to `timeout` seconds, and returns true if the thread should stop."""
         return self._event.wait(timeout) or bool(self._loop and self._loop.is_closed())
 
-    def closes(self, watch: Watched) -> Watched:
+    def closes(self, watch: AnyClosable) -> AnyClosable:
         """Closes `watch` when the signal is set, which interrupts a thread that waits on it."""
         # `set` takes these two steps in the opposite order, so at least one side closes the watch.
-        self._watch = watch
+        self._awaited = watch
         if self.wait():
             watch.close()
         return watch
@@ -60,5 +61,5 @@ class Stop:
         """Releases what an interrupted acquisition has left behind, without waiting."""
         if self.lease:
             self.lease._close_later(lambda: None)
-        if self._watch:
-            self._watch.close()
+        if self._awaited:
+            self._awaited.close()

@@ -67,7 +67,7 @@ class Digests(NamedTuple):
 
 
 class Bindings:
-    """The bindings of one lease, by path. The lease's lock guards changes to them.
+    """The bindings of one lease, by path. The lease's lock guards changes to a binding.
 
     `digest` always covers the bindings' current fencing tokens, and `meta_digest` their revisions.
     So only `set_grant` may change a binding's `token` or `revision`.

@@ -1,7 +1,7 @@
 """Revokes leases and deletes their entries, despite faults (protocol H4 and H12).
 
 In `cp`, one request is enough. In `ap`, each side of a partition may have a grant of this client,
-so a release goes to all servers (see `broadcast`).
+so a release goes to all servers (see `broadcast`). A *release* is a revocation or a deletion.
 
 A release that gets no definite result is repeated in the background (see `cleanup`). Such a late
 request must not delete anything that is in use again, or that belongs to a twin, which is another
@@ -115,7 +115,7 @@ def raise_if_client_closed(lease: LeaseState) -> None:
 
 def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
     """Revokes the current and former leases, or else keeps trying in the background. `queued_at`
-    is the time at which the revocation was queued, if it was."""
+    is the time at which the revocation was queued, or infinity if it did not have to wait."""
     # In `cp`, a new leader restores the full TTL, so a revocation never becomes pointless.
     lifetime = lease.ttl + EXPIRY_MARGIN if lease.client.mode == "ap" else math.inf
     until = min(queued_at, time.monotonic()) + lifetime
@@ -141,7 +141,7 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
 
 
 def _revoke(lease: LeaseState, ids: list[str], bindings: list[Binding], queued_at: float) -> None:
-    """Makes one attempt to revoke the leases `ids`."""
+    """Makes one attempt to revoke the leases `ids`. In `cp`, removes each revoked id from `ids`."""
     client = lease.client
     deadline = time.monotonic() + client.timeout
 

@@ -11,7 +11,8 @@ A holder learns from `lost` that it has to stop permanently. There are three kin
 - This process was forked from the one that holds the lease.
 
 A *replaceable* lease is not abandoned when it expires. The client creates a new lease in its place,
-and restores the entries. `remaining` is 0 once the holder's deadline passes in the meantime.
+and restores the entries. `remaining` is 0 once the holder's deadline passes in the meantime. The
+leases that were replaced are its *former* leases.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ WAIT_MAX = 1.0
 #: Maximum number of former lease ids to remember. Older leases expired long ago.
 FORMER_MAX = 1000
 
-#: Receives the reason once a lease is abandoned. It must not block.
+#: Receives the reason once a lease is abandoned. It may run under `lock`, so it must not block.
 Listener = Callable[[LeaseLost], object]
 
 
@@ -70,8 +71,8 @@ class LeaseState:
     - `loss` is set at most once, and each listener receives it at most once.
     - `id` and `validity` change together, under `lock`, and only if the lease is replaceable. An id
       in `former` never becomes the current one again.
-    - Requests, callbacks and log handlers can block, so they never run while `lock` is held. The
-      exception is the creation of a deferred lease, which the renewer does not know yet.
+    - Requests, the application's callbacks and log handlers can block, so they never run while
+      `lock` is held. The exception is the creation of a deferred lease (see `opening`).
 
     Write `with lease.lock`: a signal can interrupt `with lease.changed` and leave it locked.
     """
@@ -106,15 +107,19 @@ class LeaseState:
 
         #: The reason why the lease was abandoned.
         self.loss: LeaseLost | None = None
+        #: False if a listener prints that reason itself.
         self.logs_loss = True
+        #: True from the warning that a new lease is needed until the next successful keep-alive.
         self.is_expiry_logged = False
         #: True if nothing is left to revoke.
         self.is_revoked = False
-        self._interruption: LeaseLost | None = None
         self._listeners: list[Listener] = []
+
+        #: The reason why the lease was interrupted.
+        self._interruption: LeaseLost | None = None
         #: Asks the work that runs under this lease to stop. None if no such work is known.
         self.stop_work: Callable[[], object] | None = None
-        #: The last result of `Lease.valid`.
+        #: The last result of `Lease.valid`, for `error_at_exit`.
         self.was_valid_at_last_check = True
 
     # Whether the holder may work

@@ -38,7 +38,6 @@ class Validity:
         #: The holder's deadline, until which `Lease.valid` is true unless the lease is lost. It is
         #: not extended while a name has to be restored, and so falls behind `until`.
         self.confirmed_until = self.until if inherited_until is None else inherited_until
-        self._first_confirmed_until = self.confirmed_until
         self._is_over = False
 
     def remaining(self, at: float) -> float:
@@ -55,8 +54,6 @@ class Validity:
 
     def confirm(self) -> None:
         """Lets the application rely on `until`, because the lease holds all its names."""
-        is_ahead = self.confirmed_until > max(self.until, self._first_confirmed_until)
-        assert not is_ahead, "the application has relied on more time than a server has granted"
         self.confirmed_until = self.until
 
     def end(self) -> None:

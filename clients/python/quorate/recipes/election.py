@@ -25,7 +25,7 @@ from ..watches.watch import Watch
 from .admission import AcquisitionPool
 
 #: A candidate logs the reason after it has waited for this many seconds.
-SILENT_MAX = 1.0
+LOG_DELAY = 1.0
 #: The bounds of the pause after an attempt that no server could serve, in seconds.
 RETRY_MIN = 0.1
 RETRY_MAX = 0.4
@@ -94,7 +94,7 @@ class Election(LeaseBlock[Leader]):
 
     def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        log_at = time.monotonic() + SILENT_MAX
+        log_at = time.monotonic() + LOG_DELAY
         logged_code = ""
         reason = ""
 
@@ -112,14 +112,14 @@ class Election(LeaseBlock[Leader]):
             self._client._shared(AcquisitionPool).detach()
 
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
-            is_silent = time.monotonic() < log_at
-            if not is_silent and error.code != logged_code:
+            is_log_due = time.monotonic() >= log_at
+            if is_log_due and error.code != logged_code:
                 logged_code = error.code
                 log(logging.WARNING, f"{self!r} is waiting: {reason}")
 
             if isinstance(error, Refused) and error.current:
                 # The attempt at `log_at` finds out the reason that is then logged.
-                retry_at = log_at if is_silent else math.inf
+                retry_at = math.inf if is_log_due else log_at
                 self._wait_until_free(stop, error.position, retry_at, deadline)
             else:
                 stop.wait(min(random.uniform(RETRY_MIN, RETRY_MAX), deadline - time.monotonic()))

@@ -39,7 +39,7 @@ from .admission import AcquisitionPool, Slot
 #: The seconds after which a waiter checks its lease again, or retries a failed request.
 RETRY_PERIOD = 0.25
 #: A waiter logs the reason after it has waited for this many seconds.
-SILENT_MAX = 1.0
+LOG_DELAY = 1.0
 #: Maximum time that a failed acquisition spends on leaving the queue, in seconds.
 LEAVE_TIMEOUT = 1.0
 #: A client has at most `limit` plus this many waiters in the shared queue. Each of them examines
@@ -185,11 +185,11 @@ class _Waiter:
         permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
 
         try:
-            view = self._client._shared(_SharedViews).open(self._client, semaphore, permit)
+            copy = self._client._shared(_SharedViews).open(self._client, semaphore, permit)
             meta = {"limit": semaphore.limit}
             own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
-            self._wait_for_turn(permit, own, view)
-            self._monitor(permit, own, view)
+            self._wait_for_turn(permit, own, copy)
+            self._monitor(permit, own, copy)
             permit.check()
         except BaseException:
             # A member that stays in the queue would hold up the waiters behind it.
@@ -198,10 +198,10 @@ class _Waiter:
             raise
         return permit
 
-    def _wait_for_turn(self, permit: Permit, own: Entry, view: LocalCopy) -> None:
+    def _wait_for_turn(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
         entries: list[Entry] = []
         while True:
-            newest = view.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
+            newest = copy.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
             if newest is not None:
                 entries = newest
             self._client._check_open()
@@ -260,13 +260,13 @@ class _Waiter:
         permit.token = int(lock.token)
         return None
 
-    def _monitor(self, permit: Permit, own: Entry, view: LocalCopy) -> None:
+    def _monitor(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
         """Checks the permit after each change of the view, for as long as it is held."""
 
         def check() -> None:
-            error = view.error
-            listed = view.find(group=own.group, member=own.member)
-            lock = view.find(name=self._semaphore.name)
+            error = copy.error
+            listed = copy.find(group=own.group, member=own.member)
+            lock = copy.find(name=self._semaphore.name)
             if isinstance(error, Error):
                 permit.abandon(losses.rejected(error))
             elif not listed or listed.token != own.token:
@@ -274,20 +274,21 @@ class _Waiter:
             elif lock and self._semaphore.limit > 1:
                 permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
 
-        view.listeners.add(check)
-        permit._state.listen(lambda _: view.listeners.discard(check))
+        copy.listeners.add(check)
+        permit._state.listen(lambda _: copy.listeners.discard(check))
         check()
 
     def _time_left(self) -> float:
         return max(self._deadline - time.monotonic(), 0.0)
 
     def _check_deadline(self, reason: str, has_tried: bool = True) -> None:
-        """Raises `TimeoutError` if the waiter has to give up instead of waiting for this reason."""
+        """Raises `TimeoutError` if the waiter has to give up instead of waiting for this reason. A
+        waiter with a timeout of 0 gives up as soon as it `has_tried` to get a permit."""
         if self._stop.wait() or not self._time_left() or (self._is_one_attempt and has_tried):
             raise TimeoutError(f"{self._semaphore!r} granted no permit in time: {reason}")
 
     def _log_waiting(self, reason: str) -> None:
-        if time.monotonic() - self._began < SILENT_MAX:
+        if time.monotonic() - self._began < LOG_DELAY:
             return
 
         # This reason can alternate with others while the queue moves, but is logged only once.

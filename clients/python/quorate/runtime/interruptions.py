@@ -23,17 +23,17 @@ class ExitGuard:
         #: Returns the result of the latest lookup of `__exit__`, while anything refers to it.
         self.looked_up: Callable[[], object] = lambda: None
         #: The weak reference that calls `release`. Dropping the reference cancels that call.
-        self._watch: object = None
+        self._reference: object = None
 
     def arm(self, release: Callable[[], object]) -> None:
         """Calls `release`, which must not block, if the `with` statement ends before `disarm`. Does
         nothing if `__enter__` was called in another way, for example by `ExitStack`."""
         if method := self.looked_up():
-            self._watch = weakref.ref(method, lambda _: release())
+            self._reference = weakref.ref(method, lambda _: release())
 
     def disarm(self) -> None:
         """Records that `__exit__` has done its work."""
-        self._watch = None
+        self._reference = None
 
 
 class _GuardedExit:

@@ -32,6 +32,7 @@ class Claim:
     def __init__(self, worker: Worker, index: int, name: str) -> None:
         self.index = index
         self.name = name
+        #: The lease that holds the shard's name. None until the name is registered.
         self.leader: Leader | None = None
         self.handler: Handler | None = None
         #: False once the shard is lost or has to be given up. It never becomes true again.

@@ -227,7 +227,7 @@ class Coordinator:
         if share is None:
             return
 
-        # Keep the claims that have come furthest, because they cost the most to move.
+        # Keep the claims that cost the most to move: those with a handler, then those with a name.
         wanted = [claim for claim in self._claims.values() if claim.is_wanted]
         if len(wanted) > share:
             wanted.sort(key=lambda claim: (not claim.handler, not claim.leader))
