@@ -83,7 +83,7 @@ pub fn check_names(calls: &[NameCall], budget: &Budget) -> CheckResult {
 #[derive(Clone, Debug)]
 pub struct NameSpec {
     tokens: KnownTokens,
-    /// Owners that a result showed.
+    /// The owners that a result can tell apart from all others.
     seen: HashSet<Arc<str>, FastHash>,
 }
 
@@ -106,6 +106,23 @@ impl NameSpec {
                 (_, _) => {}
             }
         }
+
+        // A deleted token that no grant has acknowledged may have ended with its owner's lease. It
+        // then matters which of the unseen owners have a lease, even though no result names them.
+        let shows_unknown_deletion = calls.iter().any(|call| match (&call.op, &call.result) {
+            (NameOp::Unregister { token: Some(token) }, Some(NameRet::EndedBefore)) => {
+                !tokens.is_granted(token)
+            }
+            (_, _) => false,
+        });
+        if shows_unknown_deletion {
+            for call in calls {
+                if let NameOp::LeaseEnds { owner } = &call.op {
+                    seen.insert(owner.clone());
+                }
+            }
+        }
+
         Self { tokens, seen }
     }
 

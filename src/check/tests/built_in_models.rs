@@ -130,6 +130,20 @@ fn names(calls: &[NameCall]) -> CheckResult {
 }
 
 #[test]
+fn a_token_that_nobody_saw_may_have_ended_with_the_lease_of_any_unseen_owner() {
+    // The only explanation is that Bob got the name with token 5, and that his lease then ended.
+    let unregister = NameOp::Unregister { token: token(5) };
+    let calls = [
+        name_call(1, NameOp::Register { owner: "alice".into() }, 0, None, None),
+        name_call(2, NameOp::Register { owner: "bob".into() }, 1, None, None),
+        name_call(3, NameOp::LeaseEnds { owner: "bob".into() }, 2, None, None),
+        name_call(4, unregister, 3, Some(4), Some(NameRet::EndedBefore)),
+    ];
+    let result = names(&calls);
+    assert!(result.is_linearizable(), "{result:?}");
+}
+
+#[test]
 fn two_simultaneous_owners_of_a_name_are_a_violation() {
     let register = |process, owner: &str, invoke, number| {
         let op = NameOp::Register { owner: owner.into() };
