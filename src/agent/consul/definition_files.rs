@@ -22,7 +22,7 @@ use quorate_client::AccessToken;
 use serde_json::{Map, Value};
 
 use super::definitions::{read_separate_check, read_service};
-use super::fields::BodyFields;
+use super::fields::{BodyFields, normalise};
 use super::response::ApiError;
 use crate::config::Config;
 use crate::registrations::{DefinitionId, DefinitionSource, LocalCheck, ServiceDefinition};
@@ -289,8 +289,10 @@ impl DefinitionFiles {
 
         // In a text that cannot be parsed, look for a line such as `service_id = "web"`.
         for UnparsedText { path, text } in &self.unparsed {
-            if text.lines().any(|line| line.contains("service_id") && mentions(line, service_id)) {
-                return Some(path);
+            for line in text.lines() {
+                if normalise(line).contains("serviceid") && mentions(line, service_id) {
+                    return Some(path);
+                }
             }
         }
         None
@@ -483,6 +485,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_damaged_file_holds_back_its_service_in_each_spelling() {
+        for key in ["service_id", "ServiceID", "serviceid"] {
+            let text = format!(r#"{{"check": {{"{key}": "web", "ttl": "#);
+            let mut files = DefinitionFiles::default();
+            files.unparsed.push(UnparsedText { path: "a.json".to_owned(), text });
+
+            assert!(files.file_with_invalid_check("web").is_some(), "{key}");
+            assert!(files.file_with_invalid_check("db").is_none(), "{key}");
+        }
+    }
 
     #[test]
     fn a_service_is_kept_only_with_all_its_checks() {

@@ -125,7 +125,7 @@ fn advice_for_unsupported(normalised_name: &str) -> &'static str {
     }
 }
 
-fn normalise(name: &str) -> String {
+pub(super) fn normalise(name: &str) -> String {
     name.replace('_', "").to_ascii_lowercase()
 }
 
