@@ -186,7 +186,8 @@ fn run_once(program: &impl Program, shared: &Shared) -> std::io::Result<Option<E
     quorate_process::tie_to_parent(&mut command);
 
     // Hold the lock while spawning, so that `stop_all` either prevents the start or sees the child.
-    let mut state = shared.lock();
+    // The user may have killed the child during the delay before this restart.
+    let mut state = shared.wait_while_kept_down(shared.lock());
     if state.stopping {
         return Ok(None);
     }
@@ -218,14 +219,18 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Blocks from a kill until the next restart, or until the supervision ends.
+    fn wait_while_kept_down<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        let is_kept_down = |state: &mut State| state.keep_down && !state.stopping;
+        self.changed.wait_while(state, is_kept_down).unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns whether the user has requested a restart of the exited child. Blocks while the child
     /// must stay down.
     fn wait_for_requested_restart(&self) -> bool {
-        let mut state = self.lock();
+        let state = self.lock();
         let was_killed = state.keep_down;
-        while state.keep_down && !state.stopping {
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
-        }
+        let mut state = self.wait_while_kept_down(state);
         if state.stopping {
             return false;
         }

@@ -124,6 +124,23 @@ fn a_killed_node_is_restarted_and_all_nodes_exit_with_dev() {
 }
 
 #[test]
+fn a_node_that_is_killed_by_command_while_it_waits_for_its_restart_stays_down() {
+    let dir = temporary();
+    let port = free_ports();
+    let dev = Dev::start(&dir, port, &["--nodes", "3"]);
+    kill_process(dev.process(2), Signal::KILL).unwrap();
+    dev.says("server 2 has exited (signal: 9 (SIGKILL)) and is being restarted");
+
+    let first = port.to_string();
+    expect(port, &["kill", "2", "--http-port", &first], 0, "");
+    sleep(Duration::from_millis(1_500));
+    expect(port, &["pause", "2", "--http-port", &first], 3, "server 2 is down");
+
+    expect(port, &["restart", "2", "--http-port", &first], 0, "");
+    until("server 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(1));
+}
+
+#[test]
 fn dev_starts_without_a_removed_node_and_can_add_another() {
     let dir = temporary();
     let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
