@@ -30,7 +30,8 @@ use crate::cli::{Exit, usage};
 /// Runs the comparison, and prints its verdicts and the path of its report.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.print_scenario {
-        print!("{}", read_scenario(name).map_err(anyhow::Error::msg)?);
+        let scenario = read_scenario(name).map_err(anyhow::Error::msg)?;
+        println!("{}", scenario.trim_end());
         return Ok(Exit::Yes);
     }
 

@@ -241,6 +241,7 @@ fn output_to_a_full_disk_is_exit_74_and_output_to_a_closed_pipe_is_no_error() {
         &["names", "--json"],
         &["watch", "--initial"],
         &["completions", "bash"],
+        &["compare", "--print-scenario", "two-regions"],
     ] {
         let full_disk = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let output = run(args, full_disk.into());
