@@ -165,7 +165,7 @@ fn command_to_repeat(
 ) -> String {
     let seed = plan.seed;
     let fault_flags = match (&args.schedule, &args.scenario) {
-        (Some(path), _) => format!("--schedule {}", path.display()),
+        (Some(path), _) => format!("--schedule {}", shell_word(&path.to_string_lossy())),
         (None, Some(name)) => format!("--scenario {} --seed {seed}", shell_word(name)),
         (None, None) => format!(
             "--nodes {} --seconds-per-system {} --seed {seed} --faults {choice}",

@@ -56,8 +56,8 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     }
 
     // Replay the same partitions on the system without the bug.
-    let schedule = kept.join("schedule.json");
-    let schedule = schedule.to_str().unwrap();
+    let schedule = "my schedule.json";
+    std::fs::copy(kept.join("schedule.json"), dir.path().join(schedule)).unwrap();
     let replayed = quorate(
         &["compare", "--mode", "ap", "--schedule", schedule, "--out", "replayed"],
         dir.path(),
@@ -65,6 +65,8 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     assert_eq!(replayed.status.code(), Some(0), "{}", printed(&replayed));
     let met = |path: &Path| std::fs::read_to_string(path).unwrap();
     assert_eq!(met(&kept.join("schedule.json")), met(&dir.path().join("replayed/schedule.json")));
+    let report = met(&dir.path().join("replayed/report.json"));
+    assert!(report.contains("--schedule 'my schedule.json'"), "the command is not quoted");
 }
 
 #[test]
