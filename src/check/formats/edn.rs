@@ -349,8 +349,8 @@ fn unescape(mut raw: &str) -> String {
 /// Decodes the escape at the start of a text that follows a backslash. Returns the character and
 /// the rest of the text, or `None` if the escape is invalid.
 fn split_escape(text: &str) -> Option<(char, &str)> {
-    let (letter, rest) = text.split_at_checked(1)?;
-    match letter {
+    let (character, rest) = text.split_at_checked(1)?;
+    match character {
         "n" => Some(('\n', rest)),
         "t" => Some(('\t', rest)),
         "r" => Some(('\r', rest)),
