@@ -1,5 +1,13 @@
-//! The actions of faults as plain data, which schedules and histories record. The code that
-//! applies an action to a system is in [`execute`](crate::run::injection::execute).
+//! The actions of faults as plain data, which schedules and histories record.
+//!
+//! An *action* is one thing that the referee does to particular nodes or links, and usually undoes
+//! later, such as "kill nodes 1 and 3". Each action has three forms:
+//!
+//! - a struct with its arguments, such as [`Kill`]
+//! - a variant of [`FaultAction`] that wraps the struct, for lists of different actions
+//! - a variant of [`ActionName`] without arguments, for asking whether a system supports the action
+//!
+//! The code that applies an action to a system is in [`execute`](crate::run::injection::execute).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -58,6 +66,7 @@ pub struct Pause {
 /// Wall clocks that are off by some milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skew {
+    /// Each node with the amount by which its clock is ahead, or behind if that is negative.
     pub offsets_ms: Vec<(NodeId, i64)>,
 }
 
@@ -92,6 +101,7 @@ pub struct FillDisk {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrupt {
     pub nodes: Vec<NodeId>,
+    /// The seed that chooses the damage.
     pub seed: u64,
 }
 
@@ -121,6 +131,8 @@ pub enum NodeEffect {
     Removes,
 }
 
+/// Defines [`FaultAction`] and [`ActionName`] from one list of the structs above, so that both
+/// enums always have the same variants, with the same names in JSON.
 macro_rules! actions {
     ($($(#[$attribute:meta])* $name:ident),*) => {
         /// The action of a fault, with its target nodes or links.
@@ -138,6 +150,7 @@ macro_rules! actions {
         }
 
         impl FaultAction {
+            /// Returns the action without its arguments.
             pub fn name(&self) -> ActionName {
                 match self {
                     $(Self::$name(_) => ActionName::$name),*
@@ -153,6 +166,7 @@ macro_rules! actions {
     };
 }
 
+// The renamed variants keep the names that saved schedules and histories use.
 actions!(
     #[serde(rename = "cut")]
     Partition,
@@ -237,17 +251,14 @@ impl FaultAction {
         }
     }
 
-    /// Gives all nodes new numbers. Lists are sorted afterwards, so that equal actions look equal.
-    pub(super) fn renumber(&mut self, new: impl Fn(NodeId) -> NodeId) {
-        fn replace<T: Copy + Ord>(items: &mut [T], new: impl Fn(T) -> T) {
-            items.iter_mut().for_each(|item| *item = new(*item));
-            items.sort_unstable();
-        }
+    /// Gives all nodes new numbers. Lists are sorted afterwards, so that actions on the same nodes
+    /// compare equal.
+    pub(super) fn renumber(&mut self, new_id: impl Fn(NodeId) -> NodeId) {
         match self {
             Self::Partition(Partition { links })
             | Self::Lose(Lose { links, .. })
             | Self::Delay(Delay { links, .. }) => {
-                replace(links, |(from, to)| (new(from), new(to)));
+                map_and_sort(links, |(from, to)| (new_id(from), new_id(to)));
             }
             Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
@@ -258,15 +269,15 @@ impl FaultAction {
             | Self::FillDisk(FillDisk { nodes })
             | Self::HangDisk(HangDisk { nodes })
             | Self::SlowDisk(SlowDisk { nodes, .. })
-            | Self::Corrupt(Corrupt { nodes, .. }) => replace(nodes, new),
+            | Self::Corrupt(Corrupt { nodes, .. }) => map_and_sort(nodes, new_id),
             Self::Skew(Skew { offsets_ms }) => {
-                replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms))
+                map_and_sort(offsets_ms, |(node, offset_ms)| (new_id(node), offset_ms))
             }
-            Self::Transfer(Transfer { to }) => *to = new(*to),
+            Self::Transfer(Transfer { to }) => *to = new_id(*to),
         }
     }
 
-    /// Limits a kill, a power failure or a pause to some of its nodes.
+    /// Limits a kill, a power failure or a pause to some of its nodes. Other actions do not change.
     pub fn retain_nodes(&mut self, is_kept: impl Fn(NodeId) -> bool) {
         if let Self::Kill(Kill { nodes })
         | Self::PowerFailure(PowerFailure { nodes, .. })
@@ -276,9 +287,11 @@ impl FaultAction {
         }
     }
 
-    /// Redirects a disk or clock fault from each target node to that node's server, because the
-    /// fault would have no effect on a node that only runs clients. No server is hit twice.
+    /// Redirects a full disk, a corruption or a clock skew from each of its nodes to that node's
+    /// server. In a system with fewer servers than nodes, some nodes only run clients, and these
+    /// actions would have no effect there.
     pub(crate) fn move_to_servers(&mut self, server_of: impl Fn(NodeId) -> NodeId) {
+        // Nodes may share a server. Keep only the first of them, so that no server is hit twice.
         let mut servers = BTreeSet::new();
         match self {
             Self::FillDisk(FillDisk { nodes }) | Self::Corrupt(Corrupt { nodes, .. }) => {
@@ -289,6 +302,7 @@ impl FaultAction {
             }
             _ => return,
         }
+
         self.renumber(server_of);
     }
 
@@ -303,8 +317,16 @@ impl FaultAction {
     }
 }
 
+fn map_and_sort<T: Copy + Ord>(items: &mut [T], map: impl Fn(T) -> T) {
+    for item in items.iter_mut() {
+        *item = map(*item);
+    }
+    items.sort_unstable();
+}
+
 impl fmt::Display for ActionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A formatter is a serde serialiser too, so messages show the same name as the files.
         self.serialize(f)
     }
 }

@@ -1,4 +1,16 @@
 //! The currently active faults, and their combined effect on links and nodes.
+//!
+//! Faults overlap, so the end of one fault cannot simply undo its action: another fault may block
+//! the same link. [`ActiveFaults`] therefore keeps only the list of faults, and derives the state
+//! of each link and node from that list whenever it is asked. It describes what the referee
+//! intends, and never looks at the real cluster.
+//!
+//! Links have a direction, so there are several degrees of being connected:
+//!
+//! - B *hears* A if B is up, and the link from A to B is not blocked.
+//! - A and B are *linked* if neither direction is blocked, whether or not the nodes are up.
+//! - A *reaches* B if they are linked and both are up, so that a request can get a response.
+//! - The *audience* of A is all nodes that hear A, directly or through other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,36 +21,16 @@ use super::actions::{Delay, DirectedLink, DropResponses, FaultAction, Lose, Skew
 use super::schedule::Fault;
 use crate::shared::history::Side;
 
-/// All links that are blocked, lossy or slow.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BrokenLinks {
-    pub partition: BTreeSet<DirectedLink>,
-    /// Lost messages in percent.
-    pub loss: BTreeMap<DirectedLink, u8>,
-    /// Delays in milliseconds.
-    pub delay: BTreeMap<DirectedLink, u32>,
-    /// The constant one-way latency between regions, in milliseconds.
-    pub latency: BTreeMap<DirectedLink, u32>,
-}
-
-impl BrokenLinks {
-    /// Returns the sum of the latency and the delay of each link that has either, in milliseconds.
-    pub fn total_delays(&self) -> BTreeMap<DirectedLink, u32> {
-        let mut total = self.latency.clone();
-        self.delay.iter().for_each(|(link, ms)| *total.entry(*link).or_default() += ms);
-        total
-    }
-
-    /// Returns the time that a probe has to allow for the distance between two servers.
-    pub fn longest_round_trip(&self) -> Duration {
-        Duration::from_millis(2 * u64::from(self.latency.values().max().copied().unwrap_or(0)))
-    }
-}
-
-/// The currently active faults.
+/// The faults that have begun and not yet ended.
+///
+/// A node is down while a fault stops it, with two exceptions that only the real cluster can
+/// reveal: the nodes in `running` are up despite a fault, and those in `failed` are down without
+/// one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveFaults {
+    /// All nodes of the cluster.
     nodes: Vec<NodeId>,
+    /// The faults, by their ids in the schedule.
     by_id: BTreeMap<u64, Fault>,
     /// Nodes that are running again although the fault that stopped them is still active.
     running: BTreeSet<NodeId>,
@@ -59,6 +51,7 @@ impl ActiveFaults {
         self.by_id.insert(fault.id, fault.clone());
     }
 
+    /// Forgets a fault, and the exceptions that `set_running` made for the nodes that it stopped.
     pub fn end(&mut self, id: u64) {
         if let Some(fault) = self.by_id.remove(&id) {
             self.running.retain(|node| !fault.action.stops(*node));
@@ -84,16 +77,17 @@ impl ActiveFaults {
         self.by_id.values().cloned().collect()
     }
 
-    /// Returns true if some node is partitioned or stopped by a fault that lasts longer than this.
+    /// Returns whether an active fault partitions or stops a node, and is planned to last longer
+    /// than `ms` in total.
     pub fn separates_for(&self, ms: u64) -> bool {
-        let mut long = self
-            .by_id
-            .values()
-            .filter(|fault| fault.until_ms.is_none_or(|until| until > fault.at_ms + ms));
-        long.any(|fault| {
-            !fault.action.partition().is_empty()
-                || self.nodes.iter().any(|node| fault.action.stops(*node))
+        self.by_id.values().any(|fault| {
+            let is_long = fault.until_ms.is_none_or(|until_ms| until_ms > fault.at_ms + ms);
+            is_long && self.separates_a_node(&fault.action)
         })
+    }
+
+    fn separates_a_node(&self, action: &FaultAction) -> bool {
+        !action.partition().is_empty() || self.nodes.iter().any(|node| action.stops(*node))
     }
 
     fn actions(&self) -> impl DoubleEndedIterator<Item = &FaultAction> {
@@ -101,20 +95,19 @@ impl ActiveFaults {
     }
 
     /// Returns all faulty links. If several faults affect a link, the highest loss and delay apply.
+    /// The latency between regions is left empty, because it is not a fault.
     pub fn links(&self) -> BrokenLinks {
-        let mut all = BrokenLinks::default();
+        let mut broken = BrokenLinks::default();
         for action in self.actions() {
             match action {
                 FaultAction::Lose(Lose { links, percent }) => {
-                    links.iter().for_each(|link| set_worst(&mut all.loss, *link, *percent));
+                    raise_to(&mut broken.loss, links, *percent);
                 }
-                FaultAction::Delay(Delay { links, ms }) => {
-                    links.iter().for_each(|link| set_worst(&mut all.delay, *link, *ms));
-                }
-                _ => all.partition.extend(action.partition()),
+                FaultAction::Delay(Delay { links, ms }) => raise_to(&mut broken.delay, links, *ms),
+                _ => broken.partition.extend(action.partition()),
             }
         }
-        all
+        broken
     }
 
     /// Returns whether the links between two nodes neither lose messages nor are slow.
@@ -127,35 +120,40 @@ impl ActiveFaults {
 
     /// Returns the percentage of a node's responses that never reach the client.
     pub fn responses_lost(&self, node: NodeId) -> u8 {
-        let lost = self.actions().filter_map(|action| match action {
-            FaultAction::DropResponses(DropResponses { nodes, percent })
-                if nodes.contains(&node) =>
+        let mut highest = 0;
+        for action in self.actions() {
+            if let FaultAction::DropResponses(DropResponses { nodes, percent }) = action
+                && nodes.contains(&node)
             {
-                Some(*percent)
+                highest = highest.max(*percent);
             }
-            _ => None,
-        });
-        lost.max().unwrap_or(0)
+        }
+        highest
     }
 
-    /// Returns the offset of a node's wall clock in milliseconds. The latest fault takes
-    /// precedence.
+    /// Returns the offset of a node's wall clock in milliseconds. Offsets do not add up: the fault
+    /// with the highest id takes precedence.
     pub fn clock_offset(&self, node: NodeId) -> i64 {
-        let mut offsets = self.actions().rev().filter_map(|action| match action {
-            FaultAction::Skew(Skew { offsets_ms }) => offsets_ms.iter().find(|(of, _)| *of == node),
-            _ => None,
-        });
-        offsets.next().map_or(0, |(_, offset_ms)| *offset_ms)
+        for action in self.actions().rev() {
+            if let FaultAction::Skew(Skew { offsets_ms }) = action
+                && let Some((_, offset_ms)) = offsets_ms.iter().find(|(skewed, _)| *skewed == node)
+            {
+                return *offset_ms;
+            }
+        }
+        0
     }
 
     fn is_partitioned(&self, link: DirectedLink) -> bool {
         self.actions().any(|action| action.partition().contains(&link))
     }
 
+    /// Returns whether the node is neither paused nor down.
     pub fn is_up(&self, node: NodeId) -> bool {
-        let is_stopped =
-            !self.running.contains(&node) && self.actions().any(|action| action.stops(node));
-        !is_stopped && !self.failed.contains(&node)
+        if self.failed.contains(&node) {
+            return false;
+        }
+        self.running.contains(&node) || !self.actions().any(|action| action.stops(node))
     }
 
     /// Returns whether no partition blocks either direction between the nodes.
@@ -193,31 +191,73 @@ impl ActiveFaults {
     /// Returns whether the node is stopped, or which side of a partition it is on.
     pub fn side(&self, node: NodeId) -> Side {
         if !self.is_up(node) {
-            Side::Stopped
-        } else if self.by_id.is_empty() {
-            Side::Whole
-        } else if (self.reach(node).len() + 1) * 2 > self.nodes.len() {
-            Side::Majority
-        } else {
-            Side::Minority
+            return Side::Stopped;
         }
+        if self.by_id.is_empty() {
+            return Side::Whole;
+        }
+
+        // The node counts towards its own majority.
+        let connected = self.reach(node).len() + 1;
+        if connected * 2 > self.nodes.len() { Side::Majority } else { Side::Minority }
+    }
+}
+
+/// All links that are blocked, lossy or slow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BrokenLinks {
+    /// Links that drop all messages.
+    pub partition: BTreeSet<DirectedLink>,
+    /// Lost messages in percent.
+    pub loss: BTreeMap<DirectedLink, u8>,
+    /// Delays in milliseconds.
+    pub delay: BTreeMap<DirectedLink, u32>,
+    /// The constant one-way latency between regions, in milliseconds.
+    pub latency: BTreeMap<DirectedLink, u32>,
+}
+
+impl BrokenLinks {
+    /// Returns the sum of the latency and the delay of each link that has either, in milliseconds.
+    pub fn total_delays(&self) -> BTreeMap<DirectedLink, u32> {
+        let mut total = self.latency.clone();
+        for (link, delay_ms) in &self.delay {
+            *total.entry(*link).or_default() += delay_ms;
+        }
+        total
+    }
+
+    /// Returns the time that a probe has to allow for the distance between two servers.
+    pub fn longest_round_trip(&self) -> Duration {
+        let one_way_ms = self.latency.values().max().copied().unwrap_or(0);
+        Duration::from_millis(2 * u64::from(one_way_ms))
     }
 }
 
 /// Returns the nodes that are transitively reachable from `node`, including `node` itself. These
 /// are the nodes that its writes can spread to by gossip.
 pub fn audience(node: NodeId, heard_by: impl Fn(NodeId) -> BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let mut known = BTreeSet::from([node]);
-    let mut next = vec![node];
-    while let Some(from) = next.pop() {
-        next.extend(heard_by(from).into_iter().filter(|peer| known.insert(*peer)));
+    let mut found = BTreeSet::from([node]);
+    let mut to_visit = vec![node];
+    while let Some(sender) = to_visit.pop() {
+        for peer in heard_by(sender) {
+            if found.insert(peer) {
+                to_visit.push(peer);
+            }
+        }
     }
-    known
+    found
 }
 
-fn set_worst<T: Ord + Copy>(all: &mut BTreeMap<DirectedLink, T>, link: DirectedLink, new: T) {
-    let worst = all.entry(link).or_insert(new);
-    *worst = new.max(*worst);
+/// Sets the value of each of the links to `value`, unless the link already has a higher one.
+fn raise_to<T: Ord + Copy>(
+    values: &mut BTreeMap<DirectedLink, T>,
+    links: &[DirectedLink],
+    value: T,
+) {
+    for link in links {
+        let highest = values.entry(*link).or_insert(value);
+        *highest = value.max(*highest);
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! The list of all kinds of fault, as `--faults` names them.
+//! The list of all kinds of fault, and the parser of `--faults`, which chooses among them.
+//!
+//! A [`FaultKind`] is only a name, such as `halves`. Its [`FaultSpec`] defines the *steps* of such
+//! a fault: the actions that hit the nodes, and their times. The value of `--faults` is a
+//! [`FaultChoice`]: a list of kinds such as `halves,kill`, or `none`, or `stress`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,6 +15,8 @@ use super::actions::ActionName;
 use super::spec::{FaultSpec, FaultStep, FaultSteps};
 use super::{clock, disk, links, membership, mixed, partition, process};
 
+/// Defines [`FaultKind`], `FaultKind::ALL` and `FaultKind::spec` from one list of `Variant: spec`
+/// pairs, so that a new kind cannot be missing from any of them.
 macro_rules! fault_kinds {
     ($($(#[$attribute:meta])* $kind:ident: $spec:expr,)*) => {
         /// A kind of fault.
@@ -21,8 +27,10 @@ macro_rules! fault_kinds {
         }
 
         impl FaultKind {
+            /// All kinds, in the order in which messages list them.
             pub const ALL: [Self; [$(stringify!($kind)),*].len()] = [$(Self::$kind),*];
 
+            /// Returns the definition of this kind.
             pub fn spec(self) -> FaultSpec {
                 match self {
                     $(Self::$kind => $spec,)*
@@ -59,40 +67,54 @@ fault_kinds! {
 }
 
 impl FaultKind {
+    /// Returns the name in `--faults`.
     pub fn as_str(self) -> &'static str {
         self.spec().name
     }
 
-    /// Returns the steps of a fault between two times; `turn` counts the earlier ones of its kind.
+    /// Returns the steps of a fault that lasts from `from_ms` to `until_ms`. `turn` is the number
+    /// of earlier faults of this kind in the run.
     pub(crate) fn steps(
         self,
         turn: usize,
-        from: u64,
-        until: u64,
+        from_ms: u64,
+        until_ms: u64,
         rng: &mut Xoshiro256PlusPlus,
     ) -> Vec<FaultStep> {
         match self.spec().steps {
-            FaultSteps::One(target) => vec![(target, from, Some(until))],
-            FaultSteps::Alternate(targets) => vec![(targets[turn % 2], from, Some(until))],
-            FaultSteps::Several(steps) => steps(from, until, rng),
+            FaultSteps::One(target) => vec![(target, from_ms, Some(until_ms))],
+            FaultSteps::Alternate(targets) => vec![(targets[turn % 2], from_ms, Some(until_ms))],
+            FaultSteps::Several(plan_steps) => plan_steps(from_ms, until_ms, rng),
         }
     }
 
-    /// Returns the names of all actions that faults of this kind consist of.
+    /// Returns the names of all actions that faults of this kind consist of. Names may repeat.
     pub fn actions(self) -> Vec<ActionName> {
-        self.sample_steps()
-            .map(|(target, ..)| target.choose(0, &[1, 2, 3, 4, 5], 1).name())
-            .collect()
+        // The name of an action does not depend on the nodes that it hits, so any cluster will do.
+        let seed = 0;
+        let nodes = [1, 2, 3, 4, 5];
+        let leader = 1;
+
+        let steps = self.sample_steps();
+        steps.iter().map(|(target, ..)| target.choose(seed, &nodes, leader).name()).collect()
     }
 
     /// Returns whether a step of this kind never ends, so that the fault must be the last of a run.
     pub fn outlasts_run(self) -> bool {
-        self.sample_steps().any(|(.., until)| until.is_none())
+        self.sample_steps().iter().any(|(.., until_ms)| until_ms.is_none())
     }
 
-    fn sample_steps(self) -> impl Iterator<Item = FaultStep> {
+    /// Plans two example faults, because a definition consists of functions, which can only be
+    /// inspected by calling them. Two turns cover both targets of a kind that alternates.
+    fn sample_steps(self) -> Vec<FaultStep> {
+        const DURATION_MS: u64 = 10_000;
+
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
-        [0, 1].into_iter().flat_map(move |turn| self.steps(turn, 0, 10_000, &mut rng))
+        let mut steps = Vec::new();
+        for turn in 0..2 {
+            steps.extend(self.steps(turn, 0, DURATION_MS, &mut rng));
+        }
+        steps
     }
 }
 
@@ -129,14 +151,17 @@ impl FaultKinds {
 
 impl FromStr for FaultKinds {
     type Err = ParseFaultsError;
+
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text == "none" {
             return Ok(Self(Vec::new()));
         }
+
         let mut kinds = Vec::new();
         for word in text.split(',').map(str::trim) {
-            let kind = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == word);
-            let kind = kind.ok_or_else(|| ParseFaultsError::UnknownKind(word.to_owned()))?;
+            let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == word) else {
+                return Err(ParseFaultsError::UnknownKind(word.to_owned()));
+            };
             if kinds.contains(&kind) {
                 return Err(ParseFaultsError::Duplicate(kind));
             }
@@ -151,10 +176,12 @@ impl fmt::Display for FaultKinds {
         if self.0.is_empty() {
             return f.write_str("none");
         }
-        f.write_str(&self.0.iter().map(|kind| kind.as_str()).collect::<Vec<_>>().join(","))
+        let names: Vec<&str> = self.0.iter().map(|kind| kind.as_str()).collect();
+        f.write_str(&names.join(","))
     }
 }
 
+/// The word for [`FaultChoice::Stress`] in `--faults`.
 const STRESS: &str = "stress";
 
 /// The value of `--faults`.
@@ -180,11 +207,13 @@ impl FromStr for FaultChoice {
     type Err = ParseFaultsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            STRESS => Ok(Self::Stress),
-            _ if text.split(',').any(|word| word == STRESS) => Err(ParseFaultsError::StressInList),
-            _ => text.parse().map(Self::Turns),
+        if text == STRESS {
+            return Ok(Self::Stress);
         }
+        if text.split(',').any(|word| word == STRESS) {
+            return Err(ParseFaultsError::StressInList);
+        }
+        Ok(Self::Turns(text.parse()?))
     }
 }
 

@@ -1,20 +1,29 @@
-//! Member replacements and leadership transfers.
+//! The faults that an operator causes on purpose: replacing a member, and transferring leadership.
 
-use super::actions::{Replace, Transfer};
+use super::actions::{FaultAction, Replace, Transfer};
 use super::spec::FaultSpec;
 use super::spec::FaultSteps::{Alternate, One};
-use super::target::Target;
 use super::target::Target::ByLeader;
+use super::target::{Candidates, NodeRoles};
 
-/// A node is permanently removed and replaced. The target alternates between leader and follower.
-pub(super) const MEMBERSHIP: FaultSpec = FaultSpec {
-    least_ms: 4_000,
-    ..FaultSpec::new("membership", Alternate([REPLACE_LEADER, REPLACE_FOLLOWER]))
-};
+/// A node is permanently removed, and a new member with an empty disk takes its place. Successive
+/// faults alternate between the leader and a follower.
+pub(super) const MEMBERSHIP: FaultSpec =
+    FaultSpec::new("membership", Alternate([ByLeader(replace_leader), ByLeader(replace_follower)]))
+        .with_least_ms(4_000);
 
-const REPLACE_LEADER: Target = ByLeader(|_, leader, _| Replace { nodes: vec![leader] }.into());
-pub(super) const REPLACE_FOLLOWER: Target =
-    ByLeader(|_, _, others| Replace { nodes: vec![others[0]] }.into());
+fn replace_leader(_: &Candidates, roles: &NodeRoles) -> FaultAction {
+    Replace { nodes: vec![roles.leader] }.into()
+}
 
+pub(super) fn replace_follower(_: &Candidates, roles: &NodeRoles) -> FaultAction {
+    Replace { nodes: vec![roles.followers[0]] }.into()
+}
+
+/// The leader hands its leadership to a random follower.
 pub(super) const TRANSFER: FaultSpec =
-    FaultSpec::new("transfer", One(ByLeader(|_, _, others| Transfer { to: others[0] }.into())));
+    FaultSpec::new("transfer", One(ByLeader(transfer_to_follower)));
+
+fn transfer_to_follower(_: &Candidates, roles: &NodeRoles) -> FaultAction {
+    Transfer { to: roles.followers[0] }.into()
+}

@@ -1,53 +1,78 @@
-//! Several faults at the same time.
+//! The faults that combine several actions at the same time.
+//!
+//! Each kind is a list of steps: a rule that chooses the action, the time at which the action
+//! begins, and the time at which it ends, if it does. All steps of a fault see the nodes in the
+//! same random order, so "the first node" is the same node in every step.
 
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use super::actions::{Kill, Pause};
-use super::links::LOSE;
-use super::membership::REPLACE_FOLLOWER;
-use super::partition::TWO_SIDES;
+use super::actions::{FaultAction, Kill, Pause};
+use super::links::lose_messages;
+use super::membership::replace_follower;
+use super::partition::separate_random_minority;
 use super::spec::FaultSteps::Several;
 use super::spec::{FaultSpec, FaultStep};
-use super::target::Target;
-use super::target::Target::BySeed;
+use super::target::Candidates;
+use super::target::Target::{ByLeader, BySeed};
 
-/// Loss, a kill, a partition, a pause and a replaced member, each overlapping others.
-pub(super) const CHAOS: FaultSpec =
-    FaultSpec { least_ms: 6_000, ..FaultSpec::new("chaos", Several(chaos)) };
+/// The range of the random delay of each time in [`CHAOS`], in percent of the fault's duration.
+const JITTER_PERCENT: u64 = 10;
+/// The time by which the permanent steps of [`CORE_ONLY`] overlap its first step.
+const OVERLAP_MS: u64 = 300;
 
-/// All links fail, and only a majority is reconnected.
-pub(super) const CORE_ONLY: FaultSpec =
-    FaultSpec { least_ms: 4_000, ..FaultSpec::new("core-only", Several(core_only)) };
+/// Loss, a kill, a partition, a pause and a replaced member, which overlap each other.
+pub(super) const CHAOS: FaultSpec = FaultSpec::new("chaos", Several(chaos)).with_least_ms(6_000);
 
-const KILL_ONE: Target = BySeed(|nodes| Kill { nodes: vec![nodes.shuffled[0]] }.into());
-const PAUSE_ANOTHER: Target = BySeed(|nodes| Pause { nodes: vec![nodes.shuffled[1]] }.into());
+fn chaos(from_ms: u64, until_ms: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
+    // Each call draws a random number, so reordering the calls changes the faults of every seed.
+    let mut near_percent = |percent: u64| {
+        let jittered = percent + rng.random_range(0..JITTER_PERCENT);
+        from_ms + (until_ms - from_ms) * jittered / 100
+    };
 
-fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
-    // Each time has a random jitter of up to a tenth of the fault's duration.
-    let mut after =
-        |percent: u64| from + (until - from) * (percent + rng.random_range(0..10)) / 100;
     vec![
-        (LOSE, after(0), Some(after(40))),
-        (KILL_ONE, after(5), Some(after(40))),
-        (TWO_SIDES, after(15), Some(after(65))),
-        (PAUSE_ANOTHER, after(25), Some(after(45))),
-        (REPLACE_FOLLOWER, after(60), Some(until)),
+        (BySeed(lose_messages), near_percent(0), Some(near_percent(40))),
+        (BySeed(kill_first_node), near_percent(5), Some(near_percent(40))),
+        (BySeed(separate_random_minority), near_percent(15), Some(near_percent(65))),
+        (BySeed(pause_second_node), near_percent(25), Some(near_percent(45))),
+        (ByLeader(replace_follower), near_percent(60), Some(until_ms)),
     ]
 }
 
-fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
-    let repaired = from.midpoint(until);
-    // The permanent faults begin slightly earlier, so that the cluster is never fully connected in
-    // between.
-    let lasting = repaired - 300;
-    let partition_minority = BySeed(|nodes| {
-        let outside = &nodes.shuffled[..nodes.minority];
-        nodes.partition(|(from, to)| outside.contains(&from) || outside.contains(&to))
-    });
+/// All links fail, and only a majority, the *core*, is reconnected. The other nodes stay isolated
+/// for the rest of the run, and one of them is killed. The core has to recover without them.
+pub(super) const CORE_ONLY: FaultSpec =
+    FaultSpec::new("core-only", Several(core_only)).with_least_ms(4_000);
+
+fn core_only(from_ms: u64, until_ms: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
+    let reconnected_ms = from_ms.midpoint(until_ms);
+
+    // The permanent steps begin before the first step ends, so that the cluster is never fully
+    // connected in between.
+    let permanent_from_ms = reconnected_ms - OVERLAP_MS;
+
     vec![
-        (BySeed(|nodes| nodes.partition(|_| true)), from, Some(repaired)),
-        (partition_minority, lasting, None),
-        (KILL_ONE, lasting, None),
+        (BySeed(isolate_all), from_ms, Some(reconnected_ms)),
+        (BySeed(isolate_nodes_outside_core), permanent_from_ms, None),
+        (BySeed(kill_first_node), permanent_from_ms, None),
     ]
+}
+
+fn kill_first_node(nodes: &Candidates) -> FaultAction {
+    Kill { nodes: vec![nodes.shuffled[0]] }.into()
+}
+
+fn pause_second_node(nodes: &Candidates) -> FaultAction {
+    Pause { nodes: vec![nodes.shuffled[1]] }.into()
+}
+
+fn isolate_all(nodes: &Candidates) -> FaultAction {
+    nodes.partition(|_| true)
+}
+
+/// Blocks all links of a minority, including those within the minority. The first node is in it.
+fn isolate_nodes_outside_core(nodes: &Candidates) -> FaultAction {
+    let outside = nodes.random_minority();
+    nodes.partition(|(from, to)| outside.contains(&from) || outside.contains(&to))
 }

@@ -1,10 +1,14 @@
 //! Faults: what the referee does to the nodes and links of a system under test.
 //!
-//! A fault is a value. These files describe faults, and know nothing about a running system:
+//! A fault is a value. It has a *kind*, such as `flap`, and consists of one or more *steps*. Each
+//! step applies one *action*, such as "block these links", for some time. The *target* of a step is
+//! the rule that chooses the nodes or links for its action.
+//!
+//! These files describe faults, and know nothing about a running system:
 //!
 //! - [`actions`]: the list of all actions, as schedules and histories record them
 //! - [`target`]: how a fault chooses the nodes and links that it hits
-//! - [`spec`]: what defines a kind of fault
+//! - [`spec`]: the parts of the definition of a kind
 //! - [`partition`], [`links`], [`process`], [`clock`], [`disk`], [`membership`], [`mixed`]: the
 //!   definitions of the kinds, with one family in each file
 //! - [`kinds`]: the list of all kinds of fault, as `--faults` names them

@@ -1,5 +1,11 @@
 //! The format of `schedule.json`: the faults of a run with their times and targets. Another run can
 //! replay them on any system.
+//!
+//! Systems elect different leaders, and killing a leader is a different test from killing a
+//! follower. A fault therefore records the leader that it assumes, and is *aimed* at the real
+//! leader by rotating all node numbers. With five nodes, for example, "kill 2 and 5, where 2 leads"
+//! becomes "kill 4 and 2" if node 4 leads. Runs are comparable if their schedules differ only by
+//! such rotations.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,17 +16,132 @@ use serde::{Deserialize, Serialize};
 use super::actions::{Delay, DropResponses, FaultAction, Lose};
 use crate::shared::deployment::Deployment;
 
+/// The only supported format of `schedule.json`.
+pub const FORMAT: u32 = 3;
+
+/// Maximum length of a run.
+pub const LENGTH_MS_MAX: u64 = 600_000;
+const PERCENT_MAX: u8 = 100;
+const DELAY_MS_MAX: u32 = 10_000;
+
+/// The content of `schedule.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Always [`FORMAT`].
+    pub format: u32,
+    /// The seed of the run that wrote the schedule.
+    pub seed: u64,
+    /// The node ids, which are always 1, 2, … without gaps. Aiming a fault relies on that.
+    pub nodes: Vec<NodeId>,
+    /// The time from the first operation of the run to the last.
+    pub length_ms: u64,
+    /// `None` unless the schedule comes from a scenario.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<Deployment>,
+    /// The faults, with one entry for each step.
+    pub faults: Vec<Fault>,
+}
+
+impl Schedule {
+    /// Reads the content of a `schedule.json`. The error says in one line what is wrong.
+    pub fn read(text: &str) -> Result<Self, ScheduleError> {
+        let value: serde_json::Value =
+            serde_json::from_str(text).map_err(ScheduleError::NotJson)?;
+
+        // The format is checked first, because another format may have other fields.
+        match value["format"].as_u64() {
+            Some(format) if format == u64::from(FORMAT) => {}
+            Some(format) => return Err(ScheduleError::UnsupportedFormat(format)),
+            None => return Err(ScheduleError::MissingFormat),
+        }
+
+        let schedule: Self = serde_json::from_value(value).map_err(ScheduleError::Malformed)?;
+        schedule.check()?;
+        Ok(schedule)
+    }
+
+    /// Rejects a schedule that cannot be run. Users may write or edit the file by hand.
+    fn check(&self) -> Result<(), ScheduleError> {
+        let expected_nodes: Vec<NodeId> = (1..=self.nodes.len() as NodeId).collect();
+        if self.nodes.is_empty() || self.nodes != expected_nodes {
+            return Err(ScheduleError::InvalidNodes);
+        }
+        if !(1..=LENGTH_MS_MAX).contains(&self.length_ms) {
+            return Err(ScheduleError::InvalidLength);
+        }
+        if let Some(deployment) = &self.deployment
+            && !deployment.is_valid_for(&self.nodes)
+        {
+            return Err(ScheduleError::InvalidDeployment);
+        }
+
+        let mut ids = BTreeSet::new();
+        for fault in &self.faults {
+            let invalid = |reason| ScheduleError::InvalidFault { id: fault.id, reason };
+            if !ids.insert(fault.id) {
+                return Err(invalid("the id is used twice".to_owned()));
+            }
+            self.check_fault(fault).map_err(invalid)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the nodes, the times and the strength of one fault.
+    fn check_fault(&self, fault: &Fault) -> Result<(), String> {
+        for node in fault.mentioned_nodes() {
+            if !self.nodes.contains(&node) {
+                return Err(format!("there is no node {node}"));
+            }
+        }
+
+        let ends_before_beginning = fault.until_ms.is_some_and(|until_ms| until_ms < fault.at_ms);
+        if ends_before_beginning || fault.at_ms > self.length_ms {
+            return Err("it ends before it begins, or begins after the run".to_owned());
+        }
+
+        match fault.action {
+            FaultAction::Lose(Lose { percent, .. })
+            | FaultAction::DropResponses(DropResponses { percent, .. })
+                if percent > PERCENT_MAX =>
+            {
+                Err(format!("percent must be at most {PERCENT_MAX}"))
+            }
+            FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => {
+                Err(format!("ms must be at most {DELAY_MS_MAX}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a hash that is equal for comparable runs: those with the same faults at the same
+    /// times, relative to their leaders.
+    pub fn hash(&self) -> String {
+        // Aiming every fault at node 1 removes the differences that are due to the leaders.
+        let faults = self.faults.iter().map(|fault| fault.aimed_at(1, self.nodes.len())).collect();
+        let normalised = Self { faults, ..self.clone() };
+
+        let json = serde_json::to_vec(&normalised).expect("a schedule serialises to JSON");
+        format!("{:016x}", fnv1a(&json))
+    }
+
+    /// Returns the kinds of all faults, each once.
+    pub fn kinds(&self) -> BTreeSet<&str> {
+        self.faults.iter().map(|fault| fault.kind.as_str()).collect()
+    }
+}
+
 /// One fault, or one step of a fault that has several.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
+    /// A number that is unique within the schedule.
     pub id: u64,
     /// The id of the first step of the same fault.
     pub group: u64,
     /// The name of the fault in `--faults`, or its command in a scenario.
     pub kind: String,
-    /// Milliseconds since the run began.
+    /// The beginning, in milliseconds since the run began.
     pub at_ms: u64,
-    /// None if the fault outlasts the run.
+    /// The end, in milliseconds since the run began. `None` if the fault outlasts the run.
     pub until_ms: Option<u64>,
     /// The node that the action assumes to be the leader when the first step begins. `None` if
     /// the action means exactly the nodes that it names.
@@ -46,36 +167,26 @@ impl Fault {
     /// by the same amount, so the result does not depend on which leaders the fault had before.
     pub fn aimed_at(&self, leader: NodeId, nodes: usize) -> Self {
         let mut aimed = self.clone();
-        if let Some(assumed) = self.leader {
-            let count = nodes as NodeId;
-            aimed.action.renumber(|node| (node + leader + count - assumed - 1) % count + 1);
-            aimed.leader = Some(leader);
-        }
+        let Some(assumed_leader) = self.leader else { return aimed };
+
+        // Adding `count` keeps the shift positive. Node ids begin at 1, and remainders at 0.
+        let count = nodes as NodeId;
+        let shift = leader + count - assumed_leader;
+        aimed.action.renumber(|node| (node + shift - 1) % count + 1);
+        aimed.leader = Some(leader);
         aimed
     }
+
+    /// Returns the nodes of the action, both ends of its links, and the assumed leader.
+    fn mentioned_nodes(&self) -> Vec<NodeId> {
+        let mut nodes = self.action.nodes();
+        for &(from, to) in self.action.links() {
+            nodes.extend([from, to]);
+        }
+        nodes.extend(self.leader);
+        nodes
+    }
 }
-
-/// The content of `schedule.json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// Always [`FORMAT`].
-    pub format: u32,
-    pub seed: u64,
-    pub nodes: Vec<NodeId>,
-    pub length_ms: u64,
-    /// `None` unless the schedule comes from a scenario.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deployment: Option<Deployment>,
-    pub faults: Vec<Fault>,
-}
-
-/// The only supported format of `schedule.json`.
-pub const FORMAT: u32 = 3;
-
-/// Maximum length of a run.
-pub const LENGTH_MS_MAX: u64 = 600_000;
-const PERCENT_MAX: u8 = 100;
-const DELAY_MS_MAX: u32 = 10_000;
 
 /// The reason why a `schedule.json` was rejected. The message is meant to follow the file's name.
 #[derive(Debug, thiserror::Error)]
@@ -98,82 +209,17 @@ pub enum ScheduleError {
     InvalidFault { id: u64, reason: String },
 }
 
-impl Schedule {
-    /// Reads the content of a `schedule.json`. The error says in one line what is wrong.
-    pub fn read(text: &str) -> Result<Self, ScheduleError> {
-        let value: serde_json::Value =
-            serde_json::from_str(text).map_err(ScheduleError::NotJson)?;
-        match value["format"].as_u64() {
-            Some(format) if format == u64::from(FORMAT) => {}
-            Some(format) => return Err(ScheduleError::UnsupportedFormat(format)),
-            None => return Err(ScheduleError::MissingFormat),
-        }
-        let schedule: Self = serde_json::from_value(value).map_err(ScheduleError::Malformed)?;
-        schedule.check()?;
-        Ok(schedule)
-    }
+/// Computes the 64-bit FNV-1a hash. It is not cryptographic, but the hash of a schedule only has to
+/// detect accidental differences.
+fn fnv1a(bytes: &[u8]) -> u64 {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
 
-    fn check(&self) -> Result<(), ScheduleError> {
-        if !self.nodes.iter().copied().eq(1..=self.nodes.len() as NodeId) || self.nodes.is_empty() {
-            return Err(ScheduleError::InvalidNodes);
-        }
-        if self.length_ms == 0 || self.length_ms > LENGTH_MS_MAX {
-            return Err(ScheduleError::InvalidLength);
-        }
-        if self.deployment.as_ref().is_some_and(|it| !it.is_valid_for(&self.nodes)) {
-            return Err(ScheduleError::InvalidDeployment);
-        }
-        let mut ids = BTreeSet::new();
-        for fault in &self.faults {
-            let wrong = |what: &str| {
-                Err(ScheduleError::InvalidFault { id: fault.id, reason: what.to_owned() })
-            };
-            if !ids.insert(fault.id) {
-                return wrong("the id is used twice");
-            }
-            let ends = fault.action.links().iter().flat_map(|(from, to)| [*from, *to]);
-            let mut named = fault.action.nodes().into_iter().chain(ends).chain(fault.leader);
-            if let Some(node) = named.find(|node| !self.nodes.contains(node)) {
-                return wrong(&format!("there is no node {node}"));
-            }
-            if fault.until_ms.is_some_and(|until| until < fault.at_ms)
-                || fault.at_ms > self.length_ms
-            {
-                return wrong("it ends before it begins, or begins after the run");
-            }
-            match fault.action {
-                FaultAction::Lose(Lose { percent, .. })
-                | FaultAction::DropResponses(DropResponses { percent, .. })
-                    if percent > PERCENT_MAX =>
-                {
-                    return wrong("percent must be at most 100");
-                }
-                FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => {
-                    return wrong("ms must be at most 10000");
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+    let mut hash = OFFSET_BASIS;
+    for byte in bytes {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(PRIME);
     }
-
-    /// Returns a hash that is equal for comparable runs: those with the same faults at the same
-    /// times, relative to their leaders.
-    pub fn hash(&self) -> String {
-        let faults = self.faults.iter().map(|fault| fault.aimed_at(1, self.nodes.len())).collect();
-        let relative = Self { faults, ..self.clone() };
-        // FNV-1a is enough, because the hash only has to detect accidental differences.
-        let text = serde_json::to_vec(&relative).expect("a schedule serialises to JSON");
-        let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        });
-        format!("{hash:016x}")
-    }
-
-    /// Returns the kinds of all faults, each once.
-    pub fn kinds(&self) -> BTreeSet<&str> {
-        self.faults.iter().map(|fault| fault.kind.as_str()).collect()
-    }
+    hash
 }
 
 #[cfg(test)]

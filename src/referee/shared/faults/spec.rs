@@ -1,4 +1,8 @@
 //! The definition of a kind of fault: its name, its requirements and its steps.
+//!
+//! The plan of a run gives each fault a time span. The definition fills that span with *steps*,
+//! each of which applies one action, such as a kill, to the nodes that its [`Target`] chooses. Most
+//! kinds have a single step.
 
 use rand::rngs::Xoshiro256PlusPlus;
 
@@ -18,8 +22,18 @@ pub struct FaultSpec {
 }
 
 impl FaultSpec {
+    /// Defines a kind with the usual requirements. Three nodes are the smallest cluster that keeps
+    /// a majority when it loses a node.
     pub(super) const fn new(name: &'static str, steps: FaultSteps) -> Self {
         Self { name, least_ms: 2_000, least_nodes: 3, steps }
+    }
+
+    pub(super) const fn with_least_ms(self, least_ms: u64) -> Self {
+        Self { least_ms, ..self }
+    }
+
+    pub(super) const fn with_least_nodes(self, least_nodes: usize) -> Self {
+        Self { least_nodes, ..self }
     }
 }
 
@@ -28,11 +42,12 @@ impl FaultSpec {
 pub(super) enum FaultSteps {
     /// One step, which lasts as long as the fault.
     One(Target),
-    /// One step, which alternates between two targets from fault to fault.
+    /// One step, whose target alternates from one fault of this kind to the next.
     Alternate([Target; 2]),
-    /// Several steps between two times, one after the other or overlapping.
-    Several(fn(u64, u64, &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
+    /// A function that fills the fault's time span with steps, which may overlap.
+    Several(fn(from_ms: u64, until_ms: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
 }
 
-/// A target with a start and an end, in milliseconds. A step without an end outlasts the run.
+/// A step as `(target, at_ms, until_ms)`, in milliseconds since the run began. A step without an
+/// end outlasts the run.
 pub type FaultStep = (Target, u64, Option<u64>);

@@ -1,4 +1,13 @@
-//! How a fault chooses the nodes and links that it hits.
+//! The choice of the nodes and links that a fault hits.
+//!
+//! A kind of fault cannot name its nodes, because the size of the cluster and its leader differ
+//! from run to run. It has a [`Target`] instead: a rule such as "the leader" or "a random
+//! minority", which [`Target::choose`] turns into an action on particular nodes.
+//!
+//! All randomness comes from one shuffle of the nodes, and a rule just takes nodes from the front
+//! of that order. The steps of one fault share a seed, so they see the same order. One step can
+//! therefore kill the first node, and another step can pause the second, without ever choosing the
+//! same node.
 
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -7,61 +16,97 @@ use rand::{RngExt, SeedableRng};
 
 use super::actions::{DirectedLink, FaultAction, Partition};
 
-/// A function that chooses what to hit, and returns the action that does it.
+/// A rule that chooses nodes or links, and returns the action that hits them.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    /// A choice that depends on the leader. The last argument is all other nodes in random order.
-    ByLeader(fn(&Candidates, NodeId, &[NodeId]) -> FaultAction),
+    /// A choice that depends on the leader.
+    ByLeader(fn(&Candidates, &NodeRoles) -> FaultAction),
     /// A choice that depends on the seed alone.
     BySeed(fn(&Candidates) -> FaultAction),
 }
 
 /// The nodes among which a target is chosen.
 pub struct Candidates {
+    /// All nodes of the cluster, in ascending order.
     pub all: Vec<NodeId>,
     /// The same nodes in random order.
     pub shuffled: Vec<NodeId>,
-    /// The size of the largest minority.
+    /// The size of the largest minority, for example 2 of 5 or of 6 nodes.
     pub minority: usize,
     /// A random number, for actions that need one.
     pub seed: u64,
 }
 
+/// The leader that a fault assumes, and the other nodes.
+pub struct NodeRoles {
+    pub leader: NodeId,
+    /// All other nodes, in the order of [`Candidates::shuffled`].
+    pub followers: Vec<NodeId>,
+}
+
 impl Target {
-    /// Chooses what to hit.
+    /// Applies the rule to a cluster. The same arguments always give the same action.
     pub fn choose(self, seed: u64, nodes: &[NodeId], leader: NodeId) -> FaultAction {
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut shuffled = nodes.to_vec();
-        shuffled.shuffle(&mut rng);
-        let others = shuffled.iter().copied().filter(|node| *node != leader).collect::<Vec<_>>();
-        let minority = (nodes.len() - 1) / 2;
-        let candidates = Candidates { all: nodes.to_vec(), shuffled, minority, seed: rng.random() };
+        let candidates = Candidates::draw(seed, nodes);
         match self {
-            Target::ByLeader(choose) => choose(&candidates, leader, &others),
-            Target::BySeed(choose) => choose(&candidates),
+            Target::ByLeader(rule) => rule(&candidates, &candidates.roles(leader)),
+            Target::BySeed(rule) => rule(&candidates),
         }
     }
 }
 
 impl Candidates {
-    /// Returns the largest possible minority that includes the leader.
-    pub fn minority_with(&self, leader: NodeId, others: &[NodeId]) -> Vec<NodeId> {
-        let mut nodes = others[..self.minority - 1].to_vec();
+    fn draw(seed: u64, nodes: &[NodeId]) -> Self {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut shuffled = nodes.to_vec();
+        shuffled.shuffle(&mut rng);
+
+        let minority = (nodes.len() - 1) / 2;
+        Self { all: nodes.to_vec(), shuffled, minority, seed: rng.random() }
+    }
+
+    fn roles(&self, leader: NodeId) -> NodeRoles {
+        let followers = self.shuffled.iter().copied().filter(|node| *node != leader).collect();
+        NodeRoles { leader, followers }
+    }
+
+    /// Returns a minority of the largest size, which may or may not include the leader.
+    pub fn random_minority(&self) -> &[NodeId] {
+        &self.shuffled[..self.minority]
+    }
+
+    /// Returns a minority of the largest size that includes the leader, in ascending order.
+    pub fn minority_with(&self, leader: NodeId, followers: &[NodeId]) -> Vec<NodeId> {
+        let mut nodes = followers[..self.minority - 1].to_vec();
         nodes.push(leader);
         nodes.sort_unstable();
         nodes
     }
 
-    pub fn links(&self, wanted: impl Fn(DirectedLink) -> bool) -> Vec<DirectedLink> {
-        let all = self.all.iter().flat_map(|from| self.all.iter().map(|to| (*from, *to)));
-        all.filter(|link| link.0 != link.1 && wanted(*link)).collect()
+    /// Returns the links between all pairs of nodes, in both directions.
+    pub fn all_links(&self) -> Vec<DirectedLink> {
+        self.links(|_| true)
     }
 
-    pub fn partition(&self, wanted: impl Fn(DirectedLink) -> bool) -> FaultAction {
-        Partition { links: self.links(wanted) }.into()
+    /// Returns the links for which `is_wanted` holds. A node has no link to itself.
+    pub fn links(&self, is_wanted: impl Fn(DirectedLink) -> bool) -> Vec<DirectedLink> {
+        let mut links = Vec::new();
+        for &from in &self.all {
+            for &to in &self.all {
+                if from != to && is_wanted((from, to)) {
+                    links.push((from, to));
+                }
+            }
+        }
+        links
     }
 
-    /// Returns a partition between these nodes and all others.
+    /// Returns a partition of the links for which `is_blocked` holds.
+    pub fn partition(&self, is_blocked: impl Fn(DirectedLink) -> bool) -> FaultAction {
+        Partition { links: self.links(is_blocked) }.into()
+    }
+
+    /// Returns a partition between the nodes of `side` and all others.
     pub fn separate(&self, side: &[NodeId]) -> FaultAction {
         self.partition(|(from, to)| side.contains(&from) != side.contains(&to))
     }
@@ -87,7 +132,8 @@ mod tests {
     ) -> ActiveFaults {
         let nodes = (1..=nodes).collect::<Vec<_>>();
         let steps = kind.steps(turn, 0, 10_000, &mut Xoshiro256PlusPlus::seed_from_u64(seed));
-        let action = steps[step].0.choose(seed, &nodes, leader);
+        let (target, ..) = steps[step];
+        let action = target.choose(seed, &nodes, leader);
         let mut active = ActiveFaults::new(nodes);
         let kind = kind.to_string();
         let leader = Some(leader);
