@@ -1,18 +1,23 @@
-//! The names and limits of the workload that a history does not record, but that its readers rely
-//! on.
+//! The names and limits that the workload and the readers of a history have to agree on.
+//!
+//! A history does not record these values. The analysis and the report rely on them nevertheless,
+//! so changing one of them also changes how saved runs are read.
 
 use std::time::Duration;
 
-/// Contested names of the first partition. Later partitions add a number.
+/// The names that two clients compete for, from opposite sides of the first partition. Later
+/// partitions add a number, as in `scheduler-2`.
 pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
 
-/// The name that is registered before the first fault, and is never released.
+/// A name that is registered before the first fault, and is never released. The report uses it as
+/// its example if no name was contested.
 pub const FIRST_KEPT: &str = "kept-1-c";
 
-/// Members that never leave are the messages of a broadcast, and are numbered from 0.
+/// The prefix of a message in a broadcast workload. A history records such a message as a member
+/// that joins a group and never leaves: `message-0`, `message-1`, and so on.
 pub const MESSAGE_PREFIX: &str = "message-";
 
-/// Minimum number of attempts at a final read.
+/// Minimum number of attempts at each of the reads that end a run.
 pub const READ_TRIES: usize = 8;
 
 /// The time that a cluster gets to work off its backlog after the last fault.

@@ -1,24 +1,33 @@
-//! Details about a run, which the report lists. The referee decides only by their kinds.
+//! Details about a run that are not events, such as the version of a program or a warning.
+//!
+//! The report lists each *fact* as a label and a value. Some facts also affect the verdict or the
+//! layout of the report. Those have a [`FactKind`], so that no decision depends on the wording of a
+//! label.
 
 use serde::{Deserialize, Serialize};
 
+/// One detail about a run, or about all runs of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
     /// `None` for a fact that is only shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<FactKind>,
+    /// The label in the report, such as "file system".
     pub what: String,
+    /// The text beside the label, such as "ext4".
     pub value: String,
 }
 
+/// The meaning of a fact that the referee acts on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FactKind {
     /// A short description of the system.
     About,
-    /// The protocol of a teaching model.
+    /// The protocol of a *teaching model*, which is a textbook protocol that the referee simulates.
     Model,
-    /// The message at which a partition interrupted this registration of a teaching model.
+    /// A partition interrupted this registration in a teaching model. The value says at which
+    /// message.
     Interruption { name: String, owner: String },
     /// A problem that violates no guarantee. The terminal shows it too.
     Warning,
@@ -61,6 +70,7 @@ impl Fact {
 }
 
 impl FactKind {
+    /// Returns the kind for an interrupted registration of `name` by `owner`.
     pub fn interruption(name: &str, owner: &str) -> Self {
         Self::Interruption { name: name.to_owned(), owner: owner.to_owned() }
     }

@@ -1,4 +1,12 @@
 //! The finished runs of a comparison, which are the input of the analysis and the report.
+//!
+//! A *run* drives one system through a workload and a schedule of faults. A *comparison* is a set
+//! of runs under the same schedule. These types hold everything that a verdict depends on, and
+//! nothing that needs a live system, so a run that was read from a file is judged exactly like a
+//! new one.
+//!
+//! A system *decides* if its verdict counts towards the exit code. Other systems are only there to
+//! be compared with.
 
 use std::time::Duration;
 
@@ -10,17 +18,18 @@ use super::facts::{Fact, FactKind};
 use super::history::{Header, HistoryEvent};
 use super::system::{Capabilities, Guarantees};
 
-/// All runs of one comparison, made under one resolved schedule.
+/// All runs of one comparison, made under one schedule.
 #[derive(Clone, Debug)]
 pub struct RunSet {
     /// Version of Quorate that made the runs.
     pub version: String,
+    /// The seed of the schedule.
     pub seed: u64,
     /// The exact command that reproduces these runs.
     pub command: String,
-    /// When the comparison began, RFC 3339 in UTC.
+    /// The start of the comparison, as RFC 3339 in UTC.
     pub started_at: String,
-    /// Resolved schedule, as `schedule.json` holds it.
+    /// The content of `schedule.json`: the faults with the nodes that they hit in the first run.
     pub schedule: Value,
     /// Details that apply to all runs, in report order: the machine, the disk, and how faults are
     /// injected.
@@ -33,10 +42,16 @@ pub struct RunSet {
 impl RunSet {
     /// Returns why a system whose verdict counts was not run to its end, if there is such a system.
     pub fn unfinished_reason(&self) -> Option<&str> {
-        let deciding = self.runs.iter().filter(|run| run.decides);
-        let ended_early = deciding.filter_map(|run| run.fact(FactKind::Unfinished));
-        let not_started = self.skipped.iter().filter(|skipped| skipped.decides);
-        ended_early.chain(not_started.map(|skipped| skipped.reason.as_str())).next()
+        for run in &self.runs {
+            if run.decides
+                && let Some(reason) = run.fact(FactKind::Unfinished)
+            {
+                return Some(reason);
+            }
+        }
+
+        let not_started = self.skipped.iter().find(|skipped| skipped.decides)?;
+        Some(&not_started.reason)
     }
 
     /// Returns whether the runs compare Quorate's two modes.
@@ -71,8 +86,10 @@ pub struct FinishedRun {
     /// True if the verdict affects the exit code. It is false for built-in third-party systems and
     /// for teaching models.
     pub decides: bool,
+    /// The history.
     pub events: Vec<HistoryEvent>,
-    /// Kinds of fault, as `--faults` names them, without which the verdict is unknown.
+    /// The kinds of fault that the schedule contains, as `--faults` names them. If one of them
+    /// never took effect, the run tested too little, and its verdict is unknown.
     pub required: Vec<String>,
     pub bounds: Bounds,
     /// Facts about this system, in the order of the report: version, directories, warnings.
@@ -83,10 +100,14 @@ impl FinishedRun {
     /// Returns in one line why the run ended early, if it did.
     pub fn early_end(&self) -> Option<&str> {
         let reason = self.fact(FactKind::Unfinished)?;
-        Some(reason.lines().next().unwrap_or_default().trim_end_matches(':'))
+
+        // Any further lines quote a program's output, which a colon introduces.
+        let first_line = reason.lines().next().unwrap_or_default();
+        Some(first_line.trim_end_matches(':'))
     }
 
-    /// Returns the subject for a sentence about the stalls of this run.
+    /// Returns the subject for a sentence about the *stalls* of this run, which are the periods in
+    /// which the referee itself did not run. An adapter counts as a part of the referee.
     pub fn what_stalls(&self) -> &'static str {
         let has_adapter = self.fact(FactKind::AdapterTime).is_some();
         if has_adapter { "the machine or an adapter" } else { "the machine" }
@@ -98,6 +119,7 @@ impl FinishedRun {
         self.facts.iter().filter(move |fact| fact.kind == kind).map(|fact| fact.value.as_str())
     }
 
+    /// Returns the value of the first fact of this kind.
     pub(crate) fn fact(&self, kind: FactKind) -> Option<&str> {
         self.facts_of(kind).next()
     }
@@ -125,7 +147,9 @@ impl FinishedRun {
 /// The way in which reports refer to servers. Node ids begin at 1 in every system.
 #[derive(Clone, Copy, Debug)]
 pub enum ServerNaming {
+    /// `server 1`, `server 2`, and so on.
     Numbered,
+    /// `n0`, `n1`, and so on.
     Maelstrom,
 }
 
@@ -173,6 +197,7 @@ impl Default for Bounds {
     }
 }
 
+/// [`Bounds`] as a file holds them, in milliseconds.
 #[derive(Serialize, Deserialize)]
 struct BoundsMs {
     election: u32,
@@ -181,17 +206,22 @@ struct BoundsMs {
 }
 
 impl From<BoundsMs> for Bounds {
-    fn from(BoundsMs { election, convergence, confirmation }: BoundsMs) -> Self {
-        let [election, convergence, confirmation] =
-            [election, convergence, confirmation].map(|ms| Duration::from_millis(ms.into()));
-        Self { election, convergence, confirmation }
+    fn from(ms: BoundsMs) -> Self {
+        Self {
+            election: Duration::from_millis(ms.election.into()),
+            convergence: Duration::from_millis(ms.convergence.into()),
+            confirmation: Duration::from_millis(ms.confirmation.into()),
+        }
     }
 }
 
 impl From<Bounds> for BoundsMs {
-    fn from(Bounds { election, convergence, confirmation }: Bounds) -> Self {
-        let [election, convergence, confirmation] = [election, convergence, confirmation]
-            .map(|bound| u32::try_from(bound.as_millis()).unwrap_or(u32::MAX));
-        Self { election, convergence, confirmation }
+    fn from(bounds: Bounds) -> Self {
+        let to_ms = |bound: Duration| u32::try_from(bound.as_millis()).unwrap_or(u32::MAX);
+        Self {
+            election: to_ms(bounds.election),
+            convergence: to_ms(bounds.convergence),
+            confirmation: to_ms(bounds.confirmation),
+        }
     }
 }

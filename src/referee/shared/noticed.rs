@@ -1,7 +1,13 @@
 //! The events of the applications, as a history records them, and the keys that they use.
 //!
+//! The workload's clients never retry, so they do not show how a fault feels to a real program. The
+//! *applications* do: they use the system's own client library, with its retries and failover.
+//! Beside each server, their *home*, run a writer, a reader, a candidate for each lock, instances
+//! of a service, and a local copy of that service's member list. They record only what they
+//! *notice*, such as a lost lock or a blocked request.
+//!
 //! The applications' requests bypass the history, so the guarantees could not explain their
-//! entries. Those are therefore left out of every view, watch and list of conflicts.
+//! entries. Those entries are therefore left out of every view, watch and list of conflicts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,21 +22,25 @@ use super::watched::{ChangeKind, WatchedChange};
 /// The prefix of all names and groups of the applications.
 pub const APPLICATION_PREFIX: &str = "app-";
 
-/// Returns the name of the lock that is first held beside this server.
+/// Returns the name of a lock. There is one lock for each server, and it has the number of the
+/// server beside which it is held first.
 pub fn lock_name(lock: NodeId) -> String {
     format!("{APPLICATION_PREFIX}lock-{lock}")
 }
 
 /// A run, as its applications see it.
 pub trait ApplicationHost: Send + Sync {
+    /// Returns the TTL for the applications' leases.
     fn ttl(&self) -> Duration;
+    /// Returns the regions of the servers, so that an application can prefer the nearest ones.
     fn regions(&self) -> &Regions;
     /// Returns the time since the run began.
     fn elapsed(&self) -> Duration;
-    /// Returns whether no partition separates the places of two servers now.
+    /// Returns whether no partition currently separates two servers, even if one of them is down.
     fn is_linked(&self, one: NodeId, other: NodeId) -> bool;
     /// Returns a channel that is notified whenever a fault has taken effect.
     fn faults(&self) -> watch::Receiver<()>;
+    /// Adds an event to the history.
     fn record(&self, noticed: Noticed);
 }
 
@@ -38,47 +48,34 @@ pub trait ApplicationHost: Send + Sync {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum ApplicationEvent {
-    Started {
-        ttl_ms: u64,
-    },
-    /// A lock has the number of the server beside which it is held first.
-    LockAcquired {
-        lock: NodeId,
-    },
+    /// The applications have started, and use leases with this TTL.
+    Started { ttl_ms: u64 },
+    /// The candidate begins a *term*: a period in which it may rely on holding the lock.
+    LockAcquired { lock: NodeId },
     /// The holder can no longer rely on its lease. A slow application notices that only after the
     /// `deadline` (nanoseconds of the run). In `ap`, another term can follow without a loss.
-    TermEnded {
-        lock: NodeId,
-        deadline: u64,
-    },
+    TermEnded { lock: NodeId, deadline: u64 },
     /// The client library has reported the loss, so the holder stops.
-    LockLost {
-        lock: NodeId,
-    },
+    LockLost { lock: NodeId },
     /// A request from `since` (nanoseconds of the run) is overdue, despite failover and retries.
-    Blocked {
-        request: RequestKind,
-        since: u64,
-    },
-    /// That request has succeeded.
-    Unblocked {
-        request: RequestKind,
-    },
+    Blocked { request: RequestKind, since: u64 },
+    /// The blocked request has succeeded.
+    Unblocked { request: RequestKind },
     /// An instance of the service begins to join.
     InstanceStarted {
         instance: String,
+        /// True if the instance replaces one that crashed when a fault began.
         in_fault: bool,
     },
-    InstanceCrashed {
-        instance: String,
-    },
+    /// An instance of the service has crashed.
+    InstanceCrashed { instance: String },
     /// The local copy of the service has changed.
-    Listed {
-        instances: BTreeSet<String>,
-    },
+    Listed { instances: BTreeSet<String> },
+    /// The applications have stopped, because the run ends.
     Stopped,
 }
 
+/// The request of the writer, or that of the reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RequestKind {
@@ -96,10 +93,12 @@ pub struct Noticed {
 
 /// Returns whether the applications have caused a change.
 pub fn is_of_applications(change: &WatchedChange) -> bool {
-    // The client library names a lease by a hexadecimal number, and the workload never does.
-    let is_generated = |lease: &str| u128::from_str_radix(lease, 16).is_ok();
-    match change.kind {
-        ChangeKind::LeaseExpired => change.lease.as_deref().is_some_and(is_generated),
-        _ => change.key.starts_with(APPLICATION_PREFIX),
+    if change.kind != ChangeKind::LeaseExpired {
+        return change.key.starts_with(APPLICATION_PREFIX);
     }
+
+    // The expiry of a lease has no key, so only the id shows whose lease it was. The client library
+    // names a lease by a hexadecimal number, and the workload never does.
+    let Some(lease) = &change.lease else { return false };
+    u128::from_str_radix(lease, 16).is_ok()
 }

@@ -1,4 +1,7 @@
-//! The order of fencing tokens, which a history records as text.
+//! The order of fencing tokens.
+//!
+//! A history records fencing tokens as text, but they cannot be compared as text: "9" is older than
+//! "10", and "ff.1" is older than "100.1".
 
 /// The sort key of a fencing token. A fencing token is either a decimal number, or hexadecimal
 /// numbers joined by dots, with the most significant first.
@@ -12,8 +15,17 @@ impl TokenOrder {
         if let Ok(number) = token.parse() {
             return Some(Self(vec![number]));
         }
-        let numbers = token.split('.').map(|part| u64::from_str_radix(part, 16).ok());
-        if token.contains('.') { numbers.collect::<Option<_>>().map(Self) } else { None }
+
+        // Without a dot, a word such as "face" would pass for a hexadecimal number.
+        if !token.contains('.') {
+            return None;
+        }
+
+        let mut numbers = Vec::new();
+        for part in token.split('.') {
+            numbers.push(u64::from_str_radix(part, 16).ok()?);
+        }
+        Some(Self(numbers))
     }
 }
 

@@ -1,4 +1,12 @@
-//! Watch events, as a history records them.
+//! The events of watches, as a history records them.
+//!
+//! A *watcher* opens a stream of changes at one node. When the stream ends, the watcher resumes at
+//! another node, from the position that it has reached. The history records everything that the
+//! streams report, so that the referee can check whether a change was lost, repeated or reordered.
+//!
+//! A *grant* is one registration of a name, or one membership of a group. A *revision* is a
+//! position in the system's sequence of changes. It is `None` if the system does not number its
+//! changes.
 
 use std::time::Duration;
 
@@ -7,6 +15,7 @@ use serde::{Deserialize, Serialize};
 /// A watcher counts as caught up after this much time without a change.
 pub const QUIET: Duration = Duration::from_secs(1);
 
+/// An event in the stream of a watcher. Each stream starts with `Begun`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum WatcherEvent {
@@ -20,7 +29,6 @@ pub enum WatcherEvent {
     },
     /// All watched entries, each reported as if it had just been granted.
     State {
-        /// In all variants, this is `None` if the system does not number its changes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
         entries: Vec<WatchedChange>,
@@ -31,7 +39,7 @@ pub enum WatcherEvent {
         revision: Option<u64>,
         changes: Vec<WatchedChange>,
     },
-    /// Everything up to that revision was reported.
+    /// All changes up to this revision have been reported.
     Progress {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
@@ -58,11 +66,13 @@ pub struct WatchedChange {
     /// Name or group. Empty for a lease.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
+    /// True if `key` is a group, and false if it is a name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub of_group: bool,
     /// Owner or member.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub owner: String,
+    /// The fencing token of the grant.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
     /// The lease that the grant is attached to, or the lease that expired.
@@ -75,20 +85,22 @@ impl WatchedChange {
     pub fn of_kind(kind: ChangeKind) -> Self {
         Self {
             kind,
-            key: Default::default(),
+            key: String::new(),
             of_group: false,
-            owner: Default::default(),
-            token: Default::default(),
+            owner: String::new(),
+            token: String::new(),
             lease: None,
         }
     }
 }
 
+/// The kind of a [`WatchedChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChangeKind {
     /// A name was registered, or a member has joined.
     Granted,
+    /// An existing grant was modified.
     Updated,
     /// A client unregistered the name, or the member left.
     Ended,
@@ -100,7 +112,9 @@ pub enum ChangeKind {
     /// The grant lost a conflict. It comes back if the winner turns out to have been removed
     /// already.
     Replaced,
+    /// The lease itself expired. This change has no key.
     LeaseExpired,
+    /// The system recorded that a grant had lost a conflict.
     Conflict,
 }
 

@@ -1,10 +1,15 @@
-//! The faults in a history.
+//! The record of a fault in a history.
+//!
+//! The schedule says what the referee meant to do. These events say what it really did, because a
+//! system may not support a fault, and injecting a fault may fail.
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::shared::faults::actions::ActionName;
 
+/// The beginning or the end of a fault. Each may have several events, of which the last one says
+/// whether the change succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultEvent {
     /// Number of the fault in its schedule, which connects its beginning and its end.
@@ -14,9 +19,10 @@ pub struct FaultEvent {
     pub action: ActionName,
     /// True for the beginning of the fault, and false for its end.
     pub begins: bool,
-    /// Whether the fault is meant to outlast the run.
+    /// True if the fault is meant to outlast the run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lasts: bool,
+    /// The links that the fault blocks, each as `(from, to)`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "cut")]
     pub partition: Vec<(NodeId, NodeId)>,
@@ -28,18 +34,22 @@ pub struct FaultEvent {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
     pub state: FaultState,
+    /// An explanation for people, such as the reason why the fault was skipped.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_starts: Vec<FailedStart>,
 }
 
-/// Whether the beginning or the end of a fault has taken effect.
+/// The outcome of the attempt to begin or end a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FaultState {
+    /// The change has taken effect.
     Installed,
+    /// The change was not made, for example because the system does not support the fault.
     Skipped,
+    /// The change is still under way, or the referee could not confirm its effect.
     Indeterminate,
 }
 
@@ -50,6 +60,7 @@ pub struct FailedStart {
     /// True if the fault had corrupted the server's files. The server is then right to exit, but
     /// the rest of the run proves less.
     pub is_corrupted: bool,
+    /// The last message of the server before it exited.
     pub last_message: String,
 }
 

@@ -1,11 +1,20 @@
 //! The history of a run: one event per line, ordered by a single clock.
 //!
-//! The format is Jepsen's (`jepsen.history`). Each invocation is followed by at most one completion
-//! from the same process:
+//! A history records everything that the clients saw, and is the evidence for all verdicts. Its
+//! format is Jepsen's (`jepsen.history`). A *process* is a client that performs one operation at a
+//! time. An operation appears as an *invocation* just before its request is sent, and as at most
+//! one *completion*, which is one of:
 //!
 //! - `ok`: the operation has a definite result, which may be a rejection such as "name taken".
 //! - `fail`: the operation certainly had no effect.
 //! - `info`: the operation may have taken effect, or may do so later. Its process is never reused.
+//!
+//! For example, process 3 finds that a name is free (some fields are omitted):
+//!
+//! ```text
+//! {"type":"invoke","process":3,"f":"whereis","value":{"name":"a"}}
+//! {"type":"ok","process":3,"f":"whereis","value":{"name":"a","result":{"owner":null}}}
+//! ```
 //!
 //! This file has the parts that all events share. The content of an event is defined in:
 //!
@@ -35,6 +44,7 @@ pub const HISTORY_FORMAT: u32 = 2;
 /// Identity of a run. The first line of a history file begins with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
+    /// The [`HISTORY_FORMAT`] of the release that wrote the history.
     pub format: u32,
     /// Version of Quorate that wrote the history.
     pub version: String,
@@ -42,12 +52,13 @@ pub struct Header {
     pub system: String,
     pub seed: u64,
     pub nodes: Vec<NodeId>,
+    /// The regions of the nodes. Empty unless a scenario defines them.
     #[serde(default, skip_serializing_if = "Regions::is_empty")]
     pub regions: Regions,
     /// Hash of the resolved schedule. Runs with equal hashes are comparable.
     pub schedule: String,
     /// Number of concurrent processes. After an unknown outcome, a client adds this to its process
-    /// number.
+    /// number, which gives it a number that no other client has used.
     pub concurrency: u64,
 }
 
@@ -69,10 +80,10 @@ pub struct HistoryEvent {
     /// The side of the partition that this node was on at the invocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub side: Option<Side>,
-    /// Why the operation failed, or why its outcome is unknown.
+    /// The reason why the operation failed, or why its outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<FailureCause>,
-    /// The same for people. Nothing is decided by this text.
+    /// The same reason as a message for people. Nothing is decided by this text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Index of the invocation that this event completes.
@@ -80,6 +91,7 @@ pub struct HistoryEvent {
     pub end_of: Option<u64>,
 }
 
+/// An invocation, or one of the three completions that the module documentation describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventKind {
@@ -120,14 +132,16 @@ pub struct OpFailure {
     pub message: String,
 }
 
+/// The source of an event. In a file, a client is a number, and any other source is a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Process {
+    /// A client of the workload, which records invocations and completions.
     Client(u64),
-    /// The referee itself, which causes faults.
+    /// The part of the referee that causes faults. The name is Jepsen's.
     Nemesis,
-    /// Reads the local state of every node. Its reads are not checked for linearizability.
+    /// The reader of every node's local state. Its reads are not checked for linearizability.
     Observer,
-    /// Watches changes, moving from node to node.
+    /// A client that watches changes, and moves from node to node.
     Watcher(u64),
     /// A fenced resource in the referee's memory. It decides and records each write atomically.
     Resource,
@@ -143,6 +157,7 @@ pub enum Side {
     Whole,
     /// The node reaches a majority of nodes that are up, itself included, in both directions.
     Majority,
+    /// The node is up, but does not reach a majority.
     Minority,
     /// The node is killed or paused. Operations sent to it do not count towards availability.
     Stopped,
@@ -169,19 +184,27 @@ impl<'de> Deserialize<'de> for Process {
             Id(u64),
             Word(String),
         }
-        let word = match Text::deserialize(deserializer)? {
-            Text::Id(id) => return Ok(Process::Client(id)),
-            Text::Word(word) => word,
-        };
-        let watcher = || word.strip_prefix("watcher-")?.parse().ok().map(Process::Watcher);
-        match word.as_str() {
-            "nemesis" => Ok(Process::Nemesis),
-            "observer" => Ok(Process::Observer),
-            "resource" => Ok(Process::Resource),
-            "application" => Ok(Process::Application),
-            _ => watcher().ok_or_else(|| {
+
+        match Text::deserialize(deserializer)? {
+            Text::Id(id) => Ok(Process::Client(id)),
+            Text::Word(word) => Process::from_word(&word).ok_or_else(|| {
                 serde::de::Error::custom(format!("{word:?} is not a valid process"))
             }),
+        }
+    }
+}
+
+impl Process {
+    fn from_word(word: &str) -> Option<Self> {
+        match word {
+            "nemesis" => Some(Process::Nemesis),
+            "observer" => Some(Process::Observer),
+            "resource" => Some(Process::Resource),
+            "application" => Some(Process::Application),
+            _ => {
+                let id = word.strip_prefix("watcher-")?.parse().ok()?;
+                Some(Process::Watcher(id))
+            }
         }
     }
 }

@@ -1,4 +1,17 @@
-//! The operations in a history.
+//! The content of a history's events: the operations of clients, and what the referee adds to them.
+//!
+//! Clients act on four kinds of object:
+//!
+//! - A *name* has at most one owner. One registration of a name, from its creation to its deletion,
+//!   is a *grant*. A grant is identified by its *fencing token*, which is the `token` in these
+//!   types.
+//! - A *group* has any number of members. A membership is a grant too.
+//! - A *lease* lives while it receives keep-alives. When it ends, the grants attached to it end
+//!   too.
+//! - A *register* holds a number. Only the workload `lin-kv` uses registers.
+//!
+//! The same value describes a request and its response: the response repeats the request, and fills
+//! in `result`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,11 +60,13 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<EndResult>,
     },
+    /// Looks up the owner of a name.
     Whereis {
         name: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<WhereisResult>,
     },
+    /// Adds a member to a group.
     Join {
         group: String,
         member: String,
@@ -60,6 +75,7 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<JoinResult>,
     },
+    /// Removes a member from a group. With a fencing token, it removes only that membership.
     Leave {
         group: String,
         member: String,
@@ -68,6 +84,7 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<EndResult>,
     },
+    /// Lists the members of a group.
     Members {
         group: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,10 +97,7 @@ pub enum Operation {
         result: Option<ReadResult>,
     },
     /// Creates or overwrites a register.
-    Write {
-        key: RegisterKey,
-        value: i64,
-    },
+    Write { key: RegisterKey, value: i64 },
     /// Sets a register to `to` if its value is `from`.
     Cas {
         key: RegisterKey,
@@ -99,6 +113,7 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<CreateLeaseResult>,
     },
+    /// Renews a lease for another TTL.
     KeepAlive {
         lease: String,
         /// Ids of conflict records that the client knows.
@@ -124,41 +139,40 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         greatest: Option<String>,
     },
+    /// An event in the stream of a watcher.
     Watched(WatcherEvent),
+    /// An event of the applications, which use the system's own client library.
     Noticed(Noticed),
     /// Beginning or end of a fault.
     Fault(FaultEvent),
     /// The peers that each node reached after a partition began or healed.
     Probe {
-        #[serde(deserialize_with = "by_node")]
+        #[serde(deserialize_with = "deserialize_by_node")]
         reached: BTreeMap<NodeId, BTreeSet<NodeId>>,
+        /// True if the nodes reached the peers that the active faults should leave them.
         as_intended: bool,
     },
     /// The local state of one node.
     View(View),
     /// All conflict records of one node.
-    Conflicts {
-        records: Vec<Conflict>,
-    },
+    Conflicts { records: Vec<Conflict> },
     /// The referee itself did not run from `since` (nanoseconds of the run) until this event. The
     /// machine was overloaded or suspended, so the nodes may not have run either. An adapter counts
     /// as a part of the referee.
-    Stall {
-        since: u64,
-    },
+    Stall { since: u64 },
     /// A response arrived after its request had timed out, and did not match that request.
-    LateMismatch {
-        description: String,
-    },
+    LateMismatch { description: String },
     /// The last event of a run. A history without it is truncated.
     End,
 }
 
+/// The name, group or register that an operation acts on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ObjectKey<'a> {
     Name(&'a str),
     Group(&'a str),
     Register(&'a str),
+    /// The operation acts on a lease, or is not a client's request.
     Other,
 }
 
@@ -173,6 +187,7 @@ impl<'a> ObjectKey<'a> {
 }
 
 impl Operation {
+    /// Returns the object that the operation acts on.
     pub fn key(&self) -> ObjectKey<'_> {
         match self {
             Operation::Register { name, .. }
@@ -214,7 +229,8 @@ impl Operation {
         }
     }
 
-    /// Returns whether the operation changed its key. Without a result, it may have.
+    /// Returns whether the operation changed its name, group or register. An operation without a
+    /// result may have done so, and counts as a change.
     pub fn changes(&self) -> bool {
         match self {
             Operation::Register { result, .. } => {
@@ -228,7 +244,8 @@ impl Operation {
             }
             Operation::Write { .. } => true,
             Operation::Cas { result, .. } => *result != Some(CasResult::Mismatch),
-            // Grants that end with a lease are counted one by one.
+            // A revocation has no key of its own. The grants that end with the lease are counted
+            // one by one.
             _ => false,
         }
     }
@@ -266,11 +283,15 @@ impl Operation {
 }
 
 /// Deserialises a map keyed by node id. Under `flatten`, serde does not parse numeric keys itself.
-fn by_node<'de, D: serde::Deserializer<'de>>(
+fn deserialize_by_node<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<NodeId, BTreeSet<NodeId>>, D::Error> {
-    let named = BTreeMap::<String, BTreeSet<NodeId>>::deserialize(deserializer)?;
-    let node =
-        |(id, reached): (String, _)| Ok((id.parse().map_err(serde::de::Error::custom)?, reached));
-    named.into_iter().map(node).collect()
+    let by_text = BTreeMap::<String, BTreeSet<NodeId>>::deserialize(deserializer)?;
+
+    let mut by_node = BTreeMap::new();
+    for (text, reached) in by_text {
+        let node = text.parse().map_err(serde::de::Error::custom)?;
+        by_node.insert(node, reached);
+    }
+    Ok(by_node)
 }

@@ -1,13 +1,22 @@
-//! The results of the operations in a history.
+//! The results of operations, in a form that is the same for all systems under test.
+//!
+//! A rejection such as "the name is taken" is a result too, because it reveals the state of the
+//! system.
+//!
+//! A *grant* is one registration of a name, or one membership of a group. A `token` is always the
+//! fencing token that identifies a grant. It is recorded as text, because each system has its own
+//! format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
+/// The result of registering a name, or of renewing its grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RegisterResult {
+    /// The name was free, and the client now holds it.
     Granted {
         token: String,
         /// True if the response admitted that no other node had confirmed that the name was free.
@@ -15,13 +24,9 @@ pub enum RegisterResult {
         unreserved: bool,
     },
     /// The client already held the name.
-    Held {
-        token: String,
-    },
-    Taken {
-        owner: String,
-        token: String,
-    },
+    Held { token: String },
+    /// Another owner holds the name, and nothing changed.
+    Taken { owner: String, token: String },
     /// The grant that the client tried to renew no longer exists.
     Stale,
     /// The lease is expired, revoked or unknown. Nothing changed, and the result says nothing about
@@ -30,7 +35,7 @@ pub enum RegisterResult {
 }
 
 impl RegisterResult {
-    /// Returns a grant whose response admits no doubt.
+    /// Returns a grant whose response did not admit that the name was unreserved.
     pub fn granted(token: String) -> Self {
         RegisterResult::Granted { token, unreserved: false }
     }
@@ -41,13 +46,18 @@ impl RegisterResult {
             RegisterResult::Granted { token, .. }
             | RegisterResult::Held { token }
             | RegisterResult::Taken { token, .. } => {
-                Some(token.as_str()).filter(|token| !token.is_empty())
+                if token.is_empty() {
+                    None
+                } else {
+                    Some(token)
+                }
             }
             RegisterResult::Stale | RegisterResult::NoLease => None,
         }
     }
 }
 
+/// The result of creating a lease with an id that the client has chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CreateLeaseResult {
@@ -57,12 +67,14 @@ pub enum CreateLeaseResult {
     Rejected,
 }
 
+/// The result of renewing a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepAliveResult {
     /// The lease is valid for its TTL, counted from when this keep-alive was sent.
     Alive {
-        /// Conflicts that grants of this lease have lost, without those in `seen`.
+        /// Conflicts that grants of this lease have lost, without those that the request listed as
+        /// `seen`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         lost: Vec<Conflict>,
         /// Digest of the lease's fencing tokens at this node, if the system provides one.
@@ -75,15 +87,21 @@ pub enum KeepAliveResult {
     Unknown,
 }
 
+/// The result of unregistering a name, leaving a group or revoking a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EndResult {
+    /// This request deleted the grant or the lease.
     Now,
+    /// The grant or the lease had already ended.
     Before,
+    /// The node found nothing to delete.
     Absent,
+    /// The node does not know the grant that the request named, so nothing changed.
     Never,
 }
 
+/// The result of looking up a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhereisResult {
     /// `None` if the name is free.
@@ -92,6 +110,7 @@ pub struct WhereisResult {
     pub token: Option<String>,
 }
 
+/// The result of joining a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResult {
     pub token: String,
@@ -106,6 +125,7 @@ pub struct JoinResult {
     pub revision: Option<u64>,
 }
 
+/// The result of listing a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersResult {
     pub members: BTreeSet<String>,
@@ -116,7 +136,7 @@ pub struct MembersResult {
     pub revision: Option<u64>,
 }
 
-/// The local state of one node.
+/// The local state of one node, which may differ from that of other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub node: NodeId,
@@ -128,10 +148,13 @@ pub struct View {
     pub leader: Option<NodeId>,
 }
 
+/// A system's record that it had granted a name to two owners, and has kept only one of the grants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Conflict {
     pub id: String,
     pub name: String,
+    /// The owner and the fencing token of the grant that was deleted.
     pub loser: (String, String),
+    /// The owner and the fencing token of the grant that was kept.
     pub winner: (String, String),
 }
