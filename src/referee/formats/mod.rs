@@ -1,6 +1,9 @@
-//! Reads histories from files. [`read_history`] recognises the format by the contents.
+//! Reads histories from files, and checks them for linearizability.
 //!
-//! - [`own`]: Quorate's ndjson
+//! A *history* lists the operations of concurrent clients, each with its invocation and its
+//! response. [`read_history`] recognises the format by the contents:
+//!
+//! - [`own`]: Quorate's ndjson, with one JSON object on each line
 //! - [`quorate_check::jepsen`]: the files of Jepsen, Maelstrom, Knossos and porcupine
 //!
 //! A history is read in full or not at all, so that no verdict rests on a part of a file.
@@ -18,11 +21,9 @@ use quorate_check::{Budget, CheckResult, worst};
 /// The operations read from a history file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum History {
-    Own {
-        names: Vec<NameCall>,
-        groups: Vec<GroupCall>,
-        registers: Vec<KeyedRegisterCall>,
-    },
+    /// A history in Quorate's format, divided by the kind of object that the operations act on.
+    Own { names: Vec<NameCall>, groups: Vec<GroupCall>, registers: Vec<KeyedRegisterCall> },
+    /// A history in the format of another tool.
     Jepsen(JepsenHistory),
     /// History with a line that could not be used. Its result is unknown.
     Incomplete(FormatError),
@@ -32,18 +33,22 @@ pub enum History {
 ///
 /// `model` overrides the model that is inferred from the operations' names.
 pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
-    if text
-        .trim_start()
-        .strip_prefix('{')
-        .is_some_and(|rest| rest.trim_start().starts_with(['"', '}']))
-    {
+    if begins_with_json_object(text) {
         return own::read(text, model);
     }
+
     match jepsen::read(text, model) {
         Ok(history) => Ok(History::Jepsen(history)),
         Err(JepsenError::Incomplete(error)) => Ok(History::Incomplete(error)),
         Err(JepsenError::Unrecognised(error)) => Err(error),
     }
+}
+
+/// Tells JSON from Jepsen's EDN. Both may begin with a brace, but the keys of a JSON object are
+/// quoted: `{"type"` as opposed to `{:type`.
+fn begins_with_json_object(text: &str) -> bool {
+    let Some(after_brace) = text.trim_start().strip_prefix('{') else { return false };
+    after_brace.trim_start().starts_with(['"', '}'])
 }
 
 impl History {
@@ -53,8 +58,10 @@ impl History {
             History::Own { names, groups, registers } => {
                 names.retain(|call| call.name == key);
                 groups.retain(|call| call.group == key);
+                // The register "key 7" can also be selected as "7".
                 registers
                     .retain(|call| call.key == key || call.key.strip_prefix("key ") == Some(key));
+
                 !names.is_empty() || !groups.is_empty() || !registers.is_empty()
             }
             History::Jepsen(history) => history.only(key),
@@ -75,24 +82,39 @@ impl History {
     pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         match self {
             History::Own { names, groups, registers } => {
-                let mut completions = names
-                    .iter()
-                    .map(|named| named.call.complete)
-                    .chain(groups.iter().map(|named| named.call.complete))
-                    .chain(registers.iter().map(|keyed| keyed.call.complete));
-                if completions.all(|complete| complete.is_none()) {
-                    return CheckResult::Unknown(
-                        "no operation completed, so nothing was checked".to_owned(),
-                    )
-                    .into();
-                }
-                let names = (!names.is_empty()).then(|| check_names(names, budget));
-                let groups = (!groups.is_empty()).then(|| check_groups(groups, budget));
-                let registers = (!registers.is_empty()).then(|| check_registers(registers, budget));
-                worst(names.into_iter().chain(groups).chain(registers)).into()
+                check_own(names, groups, registers, budget).into()
             }
             History::Jepsen(history) => history.check(initial, budget),
             History::Incomplete(error) => CheckResult::Unknown(error.to_string()).into(),
         }
     }
+}
+
+/// Checks each kind of object against its own model, and returns the worst result.
+fn check_own(
+    names: &[NameCall],
+    groups: &[GroupCall],
+    registers: &[KeyedRegisterCall],
+    budget: &Budget,
+) -> CheckResult {
+    // A history without responses is trivially linearizable, which must not count as a pass.
+    let has_response = names.iter().any(|named| named.call.complete.is_some())
+        || groups.iter().any(|named| named.call.complete.is_some())
+        || registers.iter().any(|keyed| keyed.call.complete.is_some());
+    if !has_response {
+        return CheckResult::Unknown("no operation completed, so nothing was checked".to_owned());
+    }
+
+    // Checking an empty list gives `Unknown`, which would hide a pass of the other kinds.
+    let mut results = Vec::new();
+    if !names.is_empty() {
+        results.push(check_names(names, budget));
+    }
+    if !groups.is_empty() {
+        results.push(check_groups(groups, budget));
+    }
+    if !registers.is_empty() {
+        results.push(check_registers(registers, budget));
+    }
+    worst(results)
 }
