@@ -1,4 +1,10 @@
-//! Checks histories in files: the library side of `quorate check`.
+//! Checks histories in files for linearizability: the library side of `quorate check`.
+//!
+//! [`check_file`] checks one history, which may come from Quorate or from a tool such as Jepsen.
+//!
+//! The second half of this file tests the checker itself, on histories whose results are known.
+//! [`read_expected`] reads a list of such files, [`compare_results`] checks one of them, and
+//! [`ResultCount`] adds up how often the checker was right.
 
 use std::fmt;
 use std::fs::File;
@@ -10,7 +16,7 @@ use quorate_check::jepsen::{CheckedHistory, FormatError, HistoryModel, InitialVa
 use quorate_check::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
 
 use super::analysis::linearizable;
-use super::analysis::ops::{self, ClientOp};
+use super::analysis::ops;
 use super::formats::{self, History, own};
 use crate::shared::finished::ServerNaming;
 use crate::shared::history::Process;
@@ -21,11 +27,18 @@ pub const BUDGET_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum size of a history file. The parsed operations need several times as much memory.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
+/// The first bytes of gzip, zip, zstd and xz files.
+const COMPRESSION_SIGNATURES: [&[u8]; 4] =
+    [b"\x1f\x8b", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7z"];
+const UTF16_BYTE_ORDER_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
+const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The options of [`check_file`].
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
-    /// Overrides the model that is inferred from the file.
+    /// The model to check against, instead of the one that is inferred from the file.
     pub model: Option<HistoryModel>,
-    /// Restricts the check to this name, group or key.
+    /// The only name, group or key to check.
     pub key: Option<String>,
     /// Initial value of registers. If `None`, either nil or 0 is accepted.
     pub initial: Option<InitialValue>,
@@ -52,117 +65,204 @@ pub enum CheckError {
     NoRegisters { file: PathBuf },
 }
 
-/// Kind of a [`CheckResult`], as the command line writes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResultKind {
-    Linearizable,
-    NotLinearizable,
-    Unknown,
-}
-
-impl ResultKind {
-    pub fn of(verdict: &CheckResult) -> Self {
-        match verdict {
-            CheckResult::Linearizable => ResultKind::Linearizable,
-            CheckResult::NotLinearizable(_) => ResultKind::NotLinearizable,
-            CheckResult::Unknown(_) => ResultKind::Unknown,
-        }
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        [ResultKind::Linearizable, ResultKind::NotLinearizable, ResultKind::Unknown]
-            .into_iter()
-            .find(|word| word.to_string() == text)
-    }
-}
-
-impl fmt::Display for ResultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ResultKind::Linearizable => "linearizable",
-            ResultKind::NotLinearizable => "not-linearizable",
-            ResultKind::Unknown => "unknown",
-        })
-    }
-}
-
+/// Reads a history from a file, and checks whether it is linearizable.
 pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory, CheckError> {
     let text = read_text(file)?;
     let mut history = formats::read_history(&text, options.model)
         .map_err(|error| CheckError::Malformed { file: file.to_owned(), error })?;
-    if let Some(key) = &options.key
-        && !history.only(key)
-    {
-        return Err(CheckError::NoSuchKey { file: file.to_owned(), key: key.clone() });
+
+    // An option that does not fit the history is a mistake of the user, so it is not ignored.
+    if let Some(key) = &options.key {
+        let has_operations = history.only(key);
+        if !has_operations {
+            return Err(CheckError::NoSuchKey { file: file.to_owned(), key: key.clone() });
+        }
     }
     if options.initial.is_some() && !history.takes_initial_value() {
         return Err(CheckError::NoRegisters { file: file.to_owned() });
     }
+
+    // The search can take exponential time, so it gives up when the budget is spent.
     let began = Instant::now();
-    let mut checked = history
-        .check(options.initial.as_ref(), &Budget::until(&|| began.elapsed() >= options.budget));
-    match (&mut checked.result, &history) {
-        (CheckResult::NotLinearizable(violation), History::Own { .. }) => {
-            if let Some(reason) = in_words(&text, violation) {
+    let is_out_of_time = || began.elapsed() >= options.budget;
+    let mut checked = history.check(options.initial.as_ref(), &Budget::until(&is_out_of_time));
+
+    // The checker knows neither Quorate's operations nor the command line, so its texts can be
+    // improved here.
+    match &mut checked.result {
+        CheckResult::NotLinearizable(violation) if matches!(history, History::Own { .. }) => {
+            if let Some(reason) = explain_violation(&text, violation) {
                 violation.reason = reason;
             }
         }
-        (CheckResult::Unknown(cause), _) if cause.ends_with(OUT_OF_BUDGET) => {
+        CheckResult::Unknown(cause) if cause.ends_with(OUT_OF_BUDGET) => {
             cause.push_str(". Allow more time with --budget SECONDS");
         }
-        (_, _) => {}
+        _ => {}
     }
     Ok(checked)
 }
 
-/// Explains a violation in Quorate's own history as the page of a comparison does.
-fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
+/// Explains a violation in Quorate's own history in the same words as the report of a comparison.
+fn explain_violation(text: &str, violation: &Counterexample) -> Option<String> {
+    // In Quorate's histories, the checker's times are indexes of events.
     let events = own::events(text).ok()?;
     let response = events.get(violation.at as usize)?;
-    let calls = ops::pair(&events, ServerNaming::Numbered, false);
-    let is_culprit = |call: &&ClientOp| {
-        Process::Client(call.process) == response.process && call.ended == Some(response.time)
-    };
-    Some(linearizable::reason(calls.iter().find(is_culprit)?, &violation.states_before))
+
+    let is_broadcast = false;
+    let operations = ops::pair(&events, ServerNaming::Numbered, is_broadcast);
+    let violating = operations.iter().find(|operation| {
+        Process::Client(operation.process) == response.process
+            && operation.ended == Some(response.time)
+    })?;
+    Some(linearizable::reason(violating, &violation.states_before))
 }
 
-/// Reads a file as text. Bytes that are not UTF-8 are replaced: a log may quote anything.
+/// Reads a file as text. Bytes that are not UTF-8 are replaced, because a log may quote anything.
 fn read_text(file: &Path) -> Result<String, CheckError> {
-    let unreadable = |error| CheckError::Unreadable { file: file.to_owned(), error };
-    let rejected = |advice: &str| Err(unreadable(io::Error::other(advice)));
+    let bytes = read_bytes(file)
+        .map_err(|error| CheckError::Unreadable { file: file.to_owned(), error })?;
+    let content = bytes.strip_prefix(UTF8_BYTE_ORDER_MARK).unwrap_or(&bytes);
+    Ok(String::from_utf8_lossy(content).into_owned())
+}
+
+/// Reads a file, unless it is clearly not a history. The error then says what to do instead.
+fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
+    let reject = |advice: &str| Err(io::Error::other(advice));
     if file.is_dir() {
-        return rejected("this is a directory. Pass the history.edn or history.ndjson in it");
+        return reject("this is a directory. Pass the history.edn or history.ndjson in it");
     }
+
+    // One byte beyond the limit is enough to show that the file is too large.
     let mut bytes = Vec::new();
-    File::open(file)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(unreadable)?;
-    match bytes[..] {
-        [0x1f, 0x8b, ..]
-        | [b'P', b'K', 3, 4, ..]
-        | [0x28, 0xb5, 0x2f, 0xfd, ..]
-        | [0xfd, b'7', b'z', ..] => rejected("this file is compressed. Unpack it first"),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            rejected("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`")
-        }
-        _ if is_binary(&bytes) => rejected(
+    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+
+    if COMPRESSION_SIGNATURES.iter().any(|signature| bytes.starts_with(signature)) {
+        return reject("this file is compressed. Unpack it first");
+    }
+    if UTF16_BYTE_ORDER_MARKS.iter().any(|mark| bytes.starts_with(mark)) {
+        return reject("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`");
+    }
+    if is_binary(&bytes) {
+        return reject(
             "this is not text. Instead of Jepsen's test.fressian or test.jepsen, pass the \
              history.edn in the same directory",
-        ),
-        _ if bytes.len() as u64 > FILE_BYTES_MAX => {
-            rejected("this file is larger than 512 MiB. Check the history of each key separately")
-        }
-        _ => {
-            Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))
-                .into_owned())
+        );
+    }
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return reject(
+            "this file is larger than 512 MiB. Check the history of each key separately",
+        );
+    }
+    Ok(bytes)
+}
+
+/// Guesses from the beginning of the first line whether a file is binary.
+fn is_binary(bytes: &[u8]) -> bool {
+    const BYTES_EXAMINED: usize = 256;
+
+    // A history begins with an ASCII character or a byte order mark.
+    let Some(first) = bytes.first() else { return false };
+    if !first.is_ascii() && *first != UTF8_BYTE_ORDER_MARK[0] {
+        return true;
+    }
+
+    // The control characters before the tab do not occur in text.
+    let mut first_line = bytes.iter().take(BYTES_EXAMINED).take_while(|byte| **byte != b'\n');
+    first_line.any(|byte| *byte < b'\t')
+}
+
+/// One row of a list of expected results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpectedResult {
+    /// The path of the history, relative to the directory of the histories.
+    pub file: String,
+    /// The model to check against, or `None` to infer it from the file.
+    pub model: Option<HistoryModel>,
+    pub verdict: ResultKind,
+}
+
+/// Reads a tab-separated list with the columns `name`, `expected` and optionally `model`.
+pub fn read_expected(list: &Path) -> Result<Vec<ExpectedResult>, CheckError> {
+    let text = read_text(list)?;
+    parse_expected(&text).map_err(|error| CheckError::Malformed { file: list.to_owned(), error })
+}
+
+fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
+    let mut lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
+    let Some((_, header)) = lines.next() else {
+        return Err(FormatError::new(1, "the list is empty"));
+    };
+    let Some(columns) = ListColumns::find(header) else {
+        return Err(FormatError::new(1, "the header must include the columns name and expected"));
+    };
+
+    let mut results = Vec::new();
+    for (number, line) in lines {
+        let result = columns.parse_row(line).map_err(|reason| FormatError::new(number, reason))?;
+        results.push(result);
+    }
+    Ok(results)
+}
+
+/// The positions of the columns in a list of expected results, counted from 0.
+struct ListColumns {
+    file: usize,
+    verdict: usize,
+    model: Option<usize>,
+}
+
+impl ListColumns {
+    /// Finds the columns by their titles. Returns `None` if a required column is missing.
+    fn find(header: &str) -> Option<Self> {
+        let position_of =
+            |titles: &[&str]| header.split('\t').position(|title| titles.contains(&title.trim()));
+        Some(Self {
+            file: position_of(&["name", "file"])?,
+            verdict: position_of(&["expected", "verdict"])?,
+            model: position_of(&["model"]),
+        })
+    }
+
+    fn parse_row(&self, row: &str) -> Result<ExpectedResult, String> {
+        let verdict = cell(row, self.verdict)?;
+        let model = self.parse_model(row)?;
+        let file = cell(row, self.file)?.to_owned();
+
+        let Some(verdict) = ResultKind::parse(verdict) else {
+            return Err(format!("{verdict:?} is not a verdict"));
+        };
+        Ok(ExpectedResult { file, model, verdict })
+    }
+
+    fn parse_model(&self, row: &str) -> Result<Option<HistoryModel>, String> {
+        let Some(column) = self.model else { return Ok(None) };
+        match cell(row, column)? {
+            "" | "-" => Ok(None),
+            name => Ok(Some(name.parse()?)),
         }
     }
 }
 
-/// Returns whether the first line contains bytes that do not occur in text.
-fn is_binary(bytes: &[u8]) -> bool {
-    let line = bytes.iter().take(256).take_while(|&&byte| byte != b'\n');
-    line.clone().any(|&byte| byte < b'\t') || line.take(1).any(|&byte| byte >= 0x80 && byte != 0xef)
+fn cell(row: &str, column: usize) -> Result<&str, String> {
+    match row.split('\t').nth(column) {
+        Some(cell) => Ok(cell.trim()),
+        None => Err(format!("column {} is missing", column + 1)),
+    }
+}
+
+/// Checks one file of a list in `dir`. A model in `options` replaces the one in the list.
+pub fn compare_results(
+    expected: &ExpectedResult,
+    dir: &Path,
+    options: &CheckOptions,
+) -> ComparedResult {
+    let options = CheckOptions { model: options.model.or(expected.model), ..options.clone() };
+    ComparedResult {
+        file: expected.file.clone(),
+        expected: expected.verdict,
+        found: check_file(&dir.join(&expected.file), &options).map(|checked| checked.result),
+    }
 }
 
 /// Result for a file, next to the expected one.
@@ -179,81 +279,57 @@ pub struct ResultCount {
     pub right: usize,
     pub wrong: usize,
     pub unknown: usize,
+    /// Number of files that could not be checked.
     pub failed: usize,
 }
 
 impl ResultCount {
+    /// Adds the result for one file.
     pub fn count(&mut self, compared: &ComparedResult) {
-        match &compared.found {
-            Err(_) => self.failed += 1,
-            Ok(verdict) => match ResultKind::of(verdict) {
-                found if found == compared.expected => self.right += 1,
-                ResultKind::Unknown => self.unknown += 1,
-                ResultKind::Linearizable | ResultKind::NotLinearizable => self.wrong += 1,
-            },
+        let Ok(result) = &compared.found else {
+            self.failed += 1;
+            return;
+        };
+
+        match ResultKind::of(result) {
+            found if found == compared.expected => self.right += 1,
+            ResultKind::Unknown => self.unknown += 1,
+            ResultKind::Linearizable | ResultKind::NotLinearizable => self.wrong += 1,
         }
     }
 }
 
-/// Line of a list of expected results.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExpectedResult {
-    pub file: String,
-    pub model: Option<HistoryModel>,
-    pub verdict: ResultKind,
+/// Kind of a [`CheckResult`], as the command line writes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResultKind {
+    Linearizable,
+    NotLinearizable,
+    Unknown,
 }
 
-/// Reads a tab-separated list with the columns `name`, `expected` and optionally `model`.
-pub fn read_expected(list: &Path) -> Result<Vec<ExpectedResult>, CheckError> {
-    let text = read_text(list)?;
-    parse_expected(&text).map_err(|error| CheckError::Malformed { file: list.to_owned(), error })
+impl ResultKind {
+    /// Returns the result without its details.
+    pub fn of(verdict: &CheckResult) -> Self {
+        match verdict {
+            CheckResult::Linearizable => ResultKind::Linearizable,
+            CheckResult::NotLinearizable(_) => ResultKind::NotLinearizable,
+            CheckResult::Unknown(_) => ResultKind::Unknown,
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        [ResultKind::Linearizable, ResultKind::NotLinearizable, ResultKind::Unknown]
+            .into_iter()
+            .find(|kind| kind.to_string() == text)
+    }
 }
 
-fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
-    let mut lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    let (_, header) = lines.next().ok_or_else(|| FormatError::new(1, "the list is empty"))?;
-    let columns: Vec<&str> = header.split('\t').map(str::trim).collect();
-    let column = |names: &[&str]| columns.iter().position(|column| names.contains(column));
-    let (Some(file), Some(verdict)) = (column(&["name", "file"]), column(&["expected", "verdict"]))
-    else {
-        return Err(FormatError::new(1, "the header must include the columns name and expected"));
-    };
-    let model = column(&["model"]);
-    lines
-        .map(|(index, line)| {
-            let error = |message: String| FormatError::new(index + 1, message);
-            let fields: Vec<&str> = line.split('\t').map(str::trim).collect();
-            let field = |at: usize| {
-                fields
-                    .get(at)
-                    .copied()
-                    .ok_or_else(|| error(format!("column {} is missing", at + 1)))
-            };
-            let word = field(verdict)?;
-            let model = match model.map(field).transpose()? {
-                None | Some("" | "-") => None,
-                Some(model) => Some(model.parse().map_err(error)?),
-            };
-            Ok(ExpectedResult {
-                file: field(file)?.to_owned(),
-                model,
-                verdict: ResultKind::parse(word)
-                    .ok_or_else(|| error(format!("{word:?} is not a verdict")))?,
-            })
+impl fmt::Display for ResultKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ResultKind::Linearizable => "linearizable",
+            ResultKind::NotLinearizable => "not-linearizable",
+            ResultKind::Unknown => "unknown",
         })
-        .collect()
-}
-
-/// Checks one file of a list in `dir`. A model in `options` replaces the one in the list.
-pub fn compare_results(
-    expected: &ExpectedResult,
-    dir: &Path,
-    options: &CheckOptions,
-) -> ComparedResult {
-    let options = CheckOptions { model: options.model.or(expected.model), ..options.clone() };
-    ComparedResult {
-        file: expected.file.clone(),
-        expected: expected.verdict,
-        found: check_file(&dir.join(&expected.file), &options).map(|checked| checked.result),
     }
 }

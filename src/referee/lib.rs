@@ -158,10 +158,12 @@ pub mod internals {
     }
 }
 
+/// Removal of the node data that a killed run leaves behind.
 pub mod leftovers {
     pub use crate::systems::leftovers::{clean, mark};
 }
 
+/// A check whether this machine can run nodes in network namespaces.
 pub mod network {
     pub use crate::systems::network::missing;
 }
