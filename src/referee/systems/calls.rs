@@ -1,4 +1,12 @@
-//! Helpers for building operation results, shared by the clients of several systems.
+//! Helpers for building the results of operations, shared by the clients of several systems.
+//!
+//! A history has to say whether a failed operation may still have taken effect. [`CallError`]
+//! carries that distinction, and [`completion`] converts it for the history.
+//!
+//! The second half of the file serves the teaching models, which store nothing but the [`Holder`]
+//! of each name. A model turns an operation into a [`Change`], applies the change, and derives the
+//! operation's result from the previous holder ([`with_result`]). For example, if bob registers a
+//! name that alice holds, the holder stays alice, and the result is `Taken`.
 
 use std::collections::BTreeSet;
 
@@ -36,10 +44,18 @@ pub fn completion(operation: &Operation, result: CallResult<Operation>) -> Compl
     }
 }
 
-/// Returns the result for a list of members, without a revision.
+/// Returns the result for a list of members, without a revision. Members that the list repeats are
+/// recorded in `twice`.
 pub fn members_result(listed: impl IntoIterator<Item = String>) -> MembersResult {
     let mut members = BTreeSet::new();
-    let twice = listed.into_iter().filter(|member| !members.insert(member.clone())).collect();
+    let mut twice = BTreeSet::new();
+    for member in listed {
+        if members.contains(&member) {
+            twice.insert(member);
+        } else {
+            members.insert(member);
+        }
+    }
     MembersResult { members, twice, revision: None }
 }
 
@@ -50,9 +66,11 @@ pub type Holder = Option<String>;
 /// An operation on one name, as a function from the current holder to the next holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
+    /// Makes this owner the holder, if the name is free.
     Register(String),
     /// Deletes this owner's registration, or any registration if no owner is given.
     Unregister(Option<String>),
+    /// Only reads the holder.
     Whereis,
 }
 
@@ -75,9 +93,9 @@ impl Change {
     /// Returns the holder of the name after this change.
     pub fn apply(&self, holder: &Holder) -> Holder {
         match self {
-            Change::Register(owner) => Some(holder.as_ref().unwrap_or(owner).clone()),
+            Change::Register(owner) if holder.is_none() => Some(owner.clone()),
             Change::Unregister(owner) if owner.is_none() || owner == holder => None,
-            Change::Unregister(_) | Change::Whereis => holder.clone(),
+            Change::Register(_) | Change::Unregister(_) | Change::Whereis => holder.clone(),
         }
     }
 }
@@ -87,24 +105,33 @@ pub fn with_result(operation: &Operation, holder: Holder) -> Operation {
     let mut operation = operation.clone();
     match &mut operation {
         Operation::Register { owner, result, .. } => {
-            *result = Some(match holder {
-                None => RegisterResult::granted(owner.clone()),
-                Some(holder) if holder == *owner => RegisterResult::Held { token: holder },
-                Some(holder) => RegisterResult::Taken { owner: holder.clone(), token: holder },
-            });
+            *result = Some(register_result(owner, holder));
         }
         Operation::Unregister { token, result, .. } => {
-            *result = Some(match holder {
-                None if token.is_none() => EndResult::Absent,
-                Some(_) if token.is_none() || *token == holder => EndResult::Now,
-                // A node cannot distinguish a deleted grant from one that it never saw.
-                _ => EndResult::Never,
-            });
+            *result = Some(unregister_result(token.as_deref(), holder.as_deref()));
         }
         Operation::Whereis { result, .. } => {
-            *result = Some(WhereisResult { owner: holder.clone(), token: holder })
+            *result = Some(WhereisResult { owner: holder.clone(), token: holder });
         }
         _ => {}
     }
     operation
+}
+
+fn register_result(owner: &str, holder: Holder) -> RegisterResult {
+    match holder {
+        None => RegisterResult::granted(owner.to_owned()),
+        Some(holder) if holder == owner => RegisterResult::Held { token: holder },
+        Some(holder) => RegisterResult::Taken { owner: holder.clone(), token: holder },
+    }
+}
+
+fn unregister_result(token: Option<&str>, holder: Option<&str>) -> EndResult {
+    match (token, holder) {
+        (None, None) => EndResult::Absent,
+        (None, Some(_)) => EndResult::Now,
+        (Some(token), Some(holder)) if token == holder => EndResult::Now,
+        // A node cannot distinguish a deleted grant from one that it never saw.
+        (Some(_), _) => EndResult::Never,
+    }
 }

@@ -1,7 +1,13 @@
-//! Disk faults. A node can get a small file system on a loop device, which can be filled or lose
-//! power. Files can be corrupted on any disk.
+//! Disk faults: a full disk, a power failure, and corrupted files.
 //!
-//! Only this process and its children see the mount; the kernel removes it with the last of them.
+//! The first two need a file system that belongs to one node. A [`NodeDisk`] is a small one, in an
+//! image file that is mounted through a loop device. Only this process and its children see the
+//! mount, and the kernel removes it with the last of them.
+//!
+//! - [`NodeDisk::fill`] takes all free space with a filler file.
+//! - [`NodeDisk::fail_power`] shuts the file system down without flushing it, and mounts it again.
+//!   The kernel then recovers it as it would after a real power failure.
+//! - [`damage_file`] truncates a file or flips some of its bits. This works on any disk.
 
 #![allow(unsafe_code)]
 
@@ -27,16 +33,29 @@ use super::process::{missing_program, run_tool};
 pub use super::namespace::isolate_mounts;
 
 /// The block size, which is the minimum space that a file occupies.
-const BLOCK: u64 = 4 << 10;
+const BLOCK_BYTES: u64 = 4 << 10;
 /// The file that takes the free space of a full disk.
 const FILLER: &str = "filler";
-/// The `ioctl` that shuts a file system down, which ext4 and XFS share, and its flag that drops
-/// the journal's last transactions along with all unwritten data.
+/// The content of the filler file's last blocks. Any value would do.
+const FILLER_BYTE: u8 = 0x5a;
+/// The `ioctl` that shuts a file system down, which ext4 and XFS share.
 const FS_IOC_SHUTDOWN: u32 = 0x8004_587d;
+/// The flag of that `ioctl` that drops the journal's last transactions and all unwritten data.
 const SHUTDOWN_WITHOUT_FLUSH: u32 = 2;
 /// The longest wait for other processes to close their descriptors of a disk.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 const BUSY_POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// Returns why this machine cannot mount disks for nodes, and how to change that.
+pub fn missing() -> Option<String> {
+    if !cfg!(target_os = "linux") {
+        return Some("this disk fault needs Linux".to_owned());
+    }
+    if !rustix::process::geteuid().is_root() {
+        return Some("this disk fault needs root: use sudo".to_owned());
+    }
+    missing_program(&[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")])
+}
 
 /// The type of a disk's file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,23 +92,14 @@ impl FileSystem {
     }
 }
 
-/// A file system that is mounted until it is dropped.
+/// A file system that is mounted until it is dropped. Dropping it also deletes its image.
 pub struct NodeDisk {
     file_system: FileSystem,
+    /// The size of the image in bytes.
     size: u64,
+    /// The file that serves as the device. It is beside the mount point.
     image: PathBuf,
     mount_point: PathBuf,
-}
-
-/// Returns why this machine cannot mount disks for nodes, and how to change that.
-pub fn missing() -> Option<String> {
-    if !cfg!(target_os = "linux") {
-        return Some("this disk fault needs Linux".to_owned());
-    }
-    if !rustix::process::geteuid().is_root() {
-        return Some("this disk fault needs root: use sudo".to_owned());
-    }
-    missing_program(&[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")])
 }
 
 impl NodeDisk {
@@ -98,12 +108,12 @@ impl NodeDisk {
         Self::with_file_system(mount_point, FileSystem::Ext4)
     }
 
-    /// Does the same as [`new`](Self::new) with any file system.
+    /// Creates and mounts a disk like [`new`](Self::new), with this file system.
     pub fn with_file_system(mount_point: &Path, file_system: FileSystem) -> anyhow::Result<Self> {
         Self::with_size(mount_point, file_system, file_system.size())
     }
 
-    /// Does the same as [`new`](Self::new) with any file system and any size in bytes.
+    /// Creates and mounts a disk like [`new`](Self::new), with this file system and size in bytes.
     pub fn with_size(
         mount_point: &Path,
         file_system: FileSystem,
@@ -112,6 +122,8 @@ impl NodeDisk {
         let image = mount_point.with_extension("disk");
         File::create(&image)?.set_len(size)?;
         fs::create_dir_all(mount_point)?;
+
+        // If formatting or mounting fails, dropping `disk` deletes the image.
         let disk = Self { file_system, size, image, mount_point: mount_point.to_owned() };
         let (program, args) = file_system.format_command();
         run_tool(Command::new(program).args(args).arg(&disk.image), "")?;
@@ -120,11 +132,10 @@ impl NodeDisk {
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        let options = self.file_system.mount_options();
-        run_tool(
-            Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mount_point),
-            "",
-        )
+        let mut mount = Command::new("mount");
+        mount.args(["-o", self.file_system.mount_options()]);
+        mount.arg(&self.image).arg(&self.mount_point);
+        run_tool(&mut mount, "")
     }
 
     /// Makes everything durable that has been written so far.
@@ -141,6 +152,15 @@ impl NodeDisk {
         self.mount()
     }
 
+    /// Makes the kernel stop all writes to the device, including those of an unmount.
+    fn shut_down(&self) -> io::Result<()> {
+        let root = File::open(&self.mount_point)?;
+        // SAFETY: this request reads one `u32`.
+        let result =
+            unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &SHUTDOWN_WITHOUT_FLUSH) };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
     /// Unmounts the disk as soon as it is not busy. If another thread starts a program while
     /// [`shut_down`](Self::shut_down) has the disk open, the child process inherits that
     /// descriptor, and keeps the disk busy until its `exec`.
@@ -154,41 +174,33 @@ impl NodeDisk {
         }
     }
 
-    /// Makes the kernel stop all writes to the device, including those of an unmount.
-    fn shut_down(&self) -> io::Result<()> {
-        let root = File::open(&self.mount_point)?;
-        // SAFETY: this request reads one `u32`.
-        let result =
-            unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &SHUTDOWN_WITHOUT_FLUSH) };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    }
-
-    /// Allocates all free space.
+    /// Takes all free space with a filler file, while the node keeps running.
     pub fn fill(&self) -> anyhow::Result<()> {
         let path = self.mount_point.join(FILLER);
-        let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
-        // Allocating the space is much faster than writing to it.
-        let mut reserved = 0;
+        let mut filler = OpenOptions::new().create(true).append(true).open(&path)?;
+        let cannot_fill = || format!("cannot fill {}", path.display());
+
+        // Allocating space is much faster than writing to it. The amount of free space is unknown,
+        // so the piece is halved whenever it does not fit.
+        let mut allocated = 0;
         let mut piece = self.size;
-        while piece >= BLOCK {
-            match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
-                Ok(()) => reserved += piece,
+        while piece >= BLOCK_BYTES {
+            match fallocate(&filler, FallocateFlags::empty(), allocated, piece) {
+                Ok(()) => allocated += piece,
                 Err(Errno::NOSPC) => piece /= 2,
-                Err(error) => {
-                    return Err(error).with_context(|| format!("cannot fill {}", path.display()));
-                }
+                Err(error) => return Err(error).with_context(cannot_fill),
             }
         }
-        // The server may have freed some space in the meantime.
-        let append_block =
-            |_| file.write_all(&[0x5a; BLOCK as usize]).and_then(|()| file.sync_data());
-        match (0..self.size / BLOCK).try_for_each(append_block) {
-            Err(full) if full.kind() == io::ErrorKind::StorageFull => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("cannot fill {}", path.display())),
-            Ok(()) => {
-                bail!("{} is larger than its disk, but the disk is still not full", path.display())
+
+        // The server may have freed some space in the meantime, so write until a write fails.
+        for _ in 0..self.size / BLOCK_BYTES {
+            match append_block(&mut filler) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
+                Err(error) => return Err(error).with_context(cannot_fill),
             }
         }
+        bail!("{} is larger than its disk, but the disk is still not full", path.display())
     }
 
     /// Frees the space that [`fill`](Self::fill) took.
@@ -209,18 +221,92 @@ impl Drop for NodeDisk {
     }
 }
 
-/// Numbers of bytes to damage; one of them is chosen.
-const FLIPS: [usize; 3] = [1, 8, 64];
-/// Smaller files hold too little to be worth damaging.
+fn append_block(filler: &mut File) -> io::Result<()> {
+    filler.write_all(&[FILLER_BYTE; BLOCK_BYTES as usize])?;
+    filler.sync_data()
+}
+
+/// The probability that a random file is damaged, and not the largest one.
+const RANDOM_FILE_PROBABILITY: f64 = 0.5;
+/// The probability that the file is truncated. Otherwise some of its bits are flipped.
+const TRUNCATE_PROBABILITY: f64 = 0.25;
+/// The possible numbers of bits to flip.
+const FLIP_COUNTS: [usize; 3] = [1, 8, 64];
+/// The minimum size in bytes of a file that is worth damaging.
 const DAMAGED_SIZE_MIN: u64 = 64;
 /// A file that begins with this many zeros is assumed to be preallocated space without data.
 const UNUSED_PREFIX_BYTES: u64 = 64 << 10;
 
+/// Corrupts one file below a directory, either by flipping bits or by truncating the last third of
+/// its data. The same seed does the same damage to the same files.
+pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let DataFile { path, size } = choose_file(dir, &mut rng)?;
+    let name = path.strip_prefix(dir).unwrap_or(&path).display();
+    let original = fs::read(&path)?;
+
+    let file = OpenOptions::new().write(true).open(&path)?;
+    let description = if rng.random_bool(TRUNCATE_PROBABILITY) {
+        let left = truncate(&file, &original)?;
+        format!("{name} truncated from {size} to {left} bytes")
+    } else {
+        let flips = flip_bits(&file, &original, &mut rng)?;
+        format!("{flips} bits of {name} changed")
+    };
+    file.sync_all()?;
+
+    let damaged_hash = hash_file(&path)?;
+    Ok(FileDamage { description, path, original, damaged_hash })
+}
+
+/// Chooses the file to damage: either a random one, or the largest.
+fn choose_file(dir: &Path, rng: &mut Xoshiro256PlusPlus) -> io::Result<DataFile> {
+    let mut files = list_data_files(dir)?;
+    // The order of a directory differs from run to run.
+    files.sort_by(|one, other| one.path.cmp(&other.path));
+
+    let chosen = if rng.random_bool(RANDOM_FILE_PROBABILITY) {
+        files.choose(rng)
+    } else {
+        files.iter().max_by_key(|file| file.size)
+    };
+    let Some(chosen) = chosen else {
+        return Err(io::Error::other(format!("there is no file to corrupt in {}", dir.display())));
+    };
+    Ok(chosen.clone())
+}
+
+/// Cuts off the last third of a file's data, and returns the new length in bytes.
+fn truncate(file: &File, content: &[u8]) -> io::Result<u64> {
+    // A file may end with preallocated zeros, and cutting off only those would destroy nothing.
+    let data_len = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let new_len = data_len as u64 * 2 / 3;
+    file.set_len(new_len)?;
+    Ok(new_len)
+}
+
+/// Flips random bits of a file, and returns the number of flips.
+fn flip_bits(file: &File, content: &[u8], rng: &mut Xoshiro256PlusPlus) -> io::Result<usize> {
+    // A zero byte may be preallocated space that the server never reads.
+    let offsets: Vec<usize> = (0..content.len()).filter(|offset| content[*offset] != 0).collect();
+    let flips = FLIP_COUNTS[rng.random_range(0..FLIP_COUNTS.len())].min(offsets.len());
+
+    for _ in 0..flips {
+        let offset = offsets[rng.random_range(0..offsets.len())];
+        let flipped = content[offset] ^ (1 << rng.random_range(0..8));
+        file.write_all_at(&[flipped], offset as u64)?;
+    }
+    Ok(flips)
+}
+
 /// The damage that [`damage_file`] has done.
 pub struct FileDamage {
+    /// A phrase for the report, such as "8 bits of log changed".
     pub description: String,
     path: PathBuf,
+    /// The content before the damage.
     original: Vec<u8>,
+    /// The hash of the content after the damage, which reveals later writes.
     damaged_hash: u64,
 }
 
@@ -231,6 +317,7 @@ impl FileDamage {
         if hash_file(&self.path).ok() != Some(self.damaged_hash) {
             return Ok(());
         }
+
         let mut file = OpenOptions::new().write(true).open(&self.path)?;
         file.write_all(&self.original)?;
         file.sync_all()
@@ -245,64 +332,33 @@ fn hash_file(path: &Path) -> io::Result<u64> {
 
 /// Returns whether a directory certainly has no file that a fault could damage.
 pub fn has_no_data(dir: &Path) -> bool {
-    let mut files = Vec::new();
-    list_data_files(dir, &mut files).is_ok() && files.is_empty()
+    list_data_files(dir).is_ok_and(|files| files.is_empty())
 }
 
-/// Corrupts one file below a directory, either by flipping bits or by truncating its last third.
-pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
-    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let mut files = Vec::new();
-    list_data_files(dir, &mut files)?;
-    // The order of a directory differs from run to run.
-    files.sort_by(|one, other| one.1.cmp(&other.1));
-    let any = rng.random_bool(0.5).then(|| files.choose(&mut rng)).flatten();
-    let Some((size, path)) = any.or_else(|| files.iter().max_by_key(|(size, _)| *size)) else {
-        return Err(io::Error::other(format!("there is no file to corrupt in {}", dir.display())));
-    };
-    let name = path.strip_prefix(dir).unwrap_or(path).display();
-    let content = fs::read(path)?;
-    // A file may end with preallocated zeros.
-    let filled = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    let file = OpenOptions::new().write(true).open(path)?;
-    let description = if rng.random_bool(0.25) {
-        let left = filled as u64 * 2 / 3;
-        file.set_len(left)?;
-        format!("{name} truncated from {size} to {left} bytes")
-    } else {
-        let used = (0..filled).filter(|at| content[*at] != 0).collect::<Vec<_>>();
-        let flips = FLIPS[rng.random_range(0..FLIPS.len())].min(used.len());
-        for _ in 0..flips {
-            let at = used[rng.random_range(0..used.len())];
-            let flipped = content[at] ^ (1 << rng.random_range(0..8));
-            file.write_all_at(&[flipped], at as u64)?;
-        }
-        format!("{flips} bits of {name} changed")
-    };
-    file.sync_all()?;
-    Ok(FileDamage {
-        description,
-        path: path.clone(),
-        original: content,
-        damaged_hash: hash_file(path)?,
-    })
+/// A file that is worth damaging.
+#[derive(Clone)]
+struct DataFile {
+    path: PathBuf,
+    /// The length in bytes.
+    size: u64,
 }
 
-/// Adds the size and the path of each file below a directory that holds data.
-fn list_data_files(dir: &Path, files: &mut Vec<(u64, PathBuf)>) -> io::Result<()> {
+/// Lists the files below a directory, except those that are tiny or only preallocated.
+fn list_data_files(dir: &Path) -> io::Result<Vec<DataFile>> {
+    let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
+        let path = entry.path();
         let metadata = entry.metadata()?;
+        let size = metadata.len();
+
         if metadata.is_dir() {
-            list_data_files(&entry.path(), files)?;
-        } else if metadata.is_file()
-            && metadata.len() >= DAMAGED_SIZE_MIN
-            && !is_unused(&entry.path())?
-        {
-            files.push((metadata.len(), entry.path()));
+            files.extend(list_data_files(&path)?);
+        } else if metadata.is_file() && size >= DAMAGED_SIZE_MIN && !is_unused(&path)? {
+            files.push(DataFile { path, size });
         }
     }
-    Ok(())
+    Ok(files)
 }
 
 fn is_unused(path: &Path) -> io::Result<bool> {

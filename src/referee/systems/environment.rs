@@ -1,4 +1,10 @@
 //! The environment in which systems run: the program, the directory, addresses, and fault support.
+//!
+//! Some faults need preparation before any node starts: clock skew needs libfaketime, a full disk
+//! and a power failure need a disk for each node, and a network in the kernel needs namespaces.
+//! [`TestEnvironment::prepare`] does that once for all systems of a comparison. If the machine does
+//! not support a fault of disks or clocks, that fault is skipped, and [`TestEnvironment::lacks`]
+//! gives the reason.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,6 +27,7 @@ use crate::shared::faults::actions::ActionName;
 /// a client that connects to a killed node might get that node's port as its source port, connect
 /// to itself, and keep the node from restarting.
 const LOOPBACK_PORTS: Range<u16> = 12_000..32_000;
+/// The number of random ports to try before giving up.
 const PORT_TRIES: usize = 200;
 
 /// Everything that a system needs to start its nodes.
@@ -34,7 +41,7 @@ pub struct TestEnvironment {
     pub network: Option<Arc<Network>>,
     /// The path of libfaketime, or `None` if it is not needed or not installed.
     pub clock_library: Option<PathBuf>,
-    /// Whether each node gets a small disk.
+    /// True if each node gets a small disk of its own.
     pub has_disks: bool,
 }
 
@@ -44,22 +51,25 @@ impl TestEnvironment {
         Self { program, dir, network: None, clock_library: None, has_disks: false }
     }
 
-    /// Prepares these actions as far as the machine allows, and a network if wanted. Moves
-    /// the process into new namespaces, so call this before starting a second thread.
+    /// Prepares for these fault actions as far as the machine allows, and creates a network if
+    /// wanted. Moves the process into new namespaces, so call this before starting a second thread.
     pub fn prepare(
         mut self,
         actions: &[ActionName],
         wants_network: bool,
         nodes: usize,
     ) -> anyhow::Result<Self> {
-        let any = |of: &[ActionName]| actions.iter().any(|action| of.contains(action));
-        if any(&[ActionName::Skew]) {
+        if actions.contains(&ActionName::Skew) {
             self.clock_library = clock::library();
         }
-        if any(&[ActionName::FillDisk, ActionName::PowerFailure]) && disk::missing().is_none() {
+
+        let needs_disks =
+            actions.contains(&ActionName::FillDisk) || actions.contains(&ActionName::PowerFailure);
+        if needs_disks && disk::missing().is_none() {
             disk::isolate_mounts().context("cannot move into a mount namespace")?;
             self.has_disks = true;
         }
+
         if wants_network {
             network::isolate_network().context("cannot move into a network namespace")?;
             self.network = Some(Arc::new(Network::new(nodes)?));
@@ -80,8 +90,9 @@ impl TestEnvironment {
 
     /// Creates the wall clock of a node, if the faults of the run need one.
     pub(super) fn create_clock(&self, node: NodeId) -> io::Result<Option<NodeClock>> {
+        let Some(library) = &self.clock_library else { return Ok(None) };
         let file = self.data_dir(node).with_extension("clock");
-        self.clock_library.as_ref().map(|library| NodeClock::new(library, file)).transpose()
+        Ok(Some(NodeClock::new(library, file)?))
     }
 
     /// Returns the same environment with a directory for one system.
@@ -107,22 +118,24 @@ impl TestEnvironment {
         nodes: &[NodeId],
         ports: &[u16],
     ) -> io::Result<BTreeMap<NodeId, Vec<SocketAddr>>> {
-        if let Some(network) = &self.network {
-            let of_node = |node: NodeId| {
-                ports.iter().map(move |port| SocketAddr::from((network.addr(node), *port)))
-            };
-            return Ok(nodes.iter().map(|node| (*node, of_node(*node).collect())).collect());
+        let mut addresses = BTreeMap::new();
+        // All ports stay reserved until this function returns, so that no two are the same.
+        let mut reservations = Vec::new();
+
+        for &node in nodes {
+            let mut node_addresses = Vec::new();
+            for &port in ports {
+                if let Some(network) = &self.network {
+                    node_addresses.push(SocketAddr::from((network.addr(node), port)));
+                } else {
+                    let reservation = ReservedPort::new()?;
+                    node_addresses.push(reservation.addr);
+                    reservations.push(reservation);
+                }
+            }
+            addresses.insert(node, node_addresses);
         }
-        // All ports are held until the last one is found, so that no two are the same.
-        let reserve = |node: &NodeId| {
-            Ok((*node, ports.iter().map(|_| ReservedPort::new()).collect::<io::Result<_>>()?))
-        };
-        let reserved =
-            nodes.iter().map(reserve).collect::<io::Result<Vec<(NodeId, Vec<ReservedPort>)>>>()?;
-        Ok(reserved
-            .iter()
-            .map(|(node, ports)| (*node, ports.iter().map(|port| port.addr).collect()))
-            .collect())
+        Ok(addresses)
     }
 }
 
@@ -140,14 +153,14 @@ struct ReservedPort {
 impl ReservedPort {
     fn new() -> io::Result<Self> {
         let mut rng = rand::rng();
-        let mut error = io::ErrorKind::AddrInUse.into();
+        let mut last_error = io::ErrorKind::AddrInUse.into();
         for _ in 0..PORT_TRIES {
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, rng.random_range(LOOPBACK_PORTS)));
             match TcpListener::bind(addr) {
                 Ok(listener) => return Ok(Self { addr, _listener: listener }),
-                Err(reason) => error = reason,
+                Err(error) => last_error = error,
             }
         }
-        Err(error)
+        Err(last_error)
     }
 }

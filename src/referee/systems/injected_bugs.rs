@@ -8,21 +8,31 @@ use super::quorate::{ClientSetting, Quorate};
 use super::teaching::injected_bugs::FORGETS_FREE;
 use crate::shared::system::System;
 
-/// Our systems with an injected bug: name, mode, and the value of `serve --inject-bug`.
-pub(super) const BUGGY: [(&str, Mode, &str); 5] = [
-    ("cp-local-reads", Mode::Cp, "local-reads"),
-    ("ap-never-resolves", Mode::Ap, "never-resolve"),
-    ("cp-loses-fsyncs", Mode::Cp, "lost-fsync"),
-    ("cp-range-syncs", Mode::Cp, "range-syncs"),
-    ("cp-no-fencing", Mode::Cp, "no-fencing"),
+/// Quorate in one mode, with one bug switched on.
+pub(super) struct BuggySystem {
+    /// The name in `--systems`.
+    pub name: &'static str,
+    pub mode: Mode,
+    /// The value of `quorate serve --inject-bug`.
+    bug: &'static str,
+}
+
+pub(super) const BUGGY: [BuggySystem; 5] = [
+    BuggySystem { name: "cp-local-reads", mode: Mode::Cp, bug: "local-reads" },
+    BuggySystem { name: "ap-never-resolves", mode: Mode::Ap, bug: "never-resolve" },
+    BuggySystem { name: "cp-loses-fsyncs", mode: Mode::Cp, bug: "lost-fsync" },
+    BuggySystem { name: "cp-range-syncs", mode: Mode::Cp, bug: "range-syncs" },
+    BuggySystem { name: "cp-no-fencing", mode: Mode::Cp, bug: "no-fencing" },
 ];
 
 /// Returns the system with this name, if it is one with an injected bug.
 pub(super) fn system_named(name: &str, environment: &TestEnvironment) -> Option<Box<dyn System>> {
+    // This bug is in a teaching model, and not in Quorate.
     if name == FORGETS_FREE.name {
         return Some(Box::new(FORGETS_FREE));
     }
-    let (_, mode, bug) = BUGGY.into_iter().find(|(known, ..)| *known == name)?;
+
+    let BuggySystem { mode, bug, .. } = BUGGY.into_iter().find(|system| system.name == name)?;
     Some(Box::new(Quorate {
         name: name.to_owned(),
         mode,

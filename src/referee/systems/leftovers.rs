@@ -1,5 +1,15 @@
 //! Removes the node data that a killed run leaves behind. The kernel has already removed the run's
 //! processes, namespaces and mounts.
+//!
+//! Deleting files in a directory that the user names is risky, so each run [`mark`]s its directory
+//! with its process id. [`clean`] accepts only a marked directory whose process has ended.
+//!
+//! ```text
+//! run.json                                  the mark
+//! cp/                                       a directory for each system
+//!     node-1/, node-1.disk, node-1.clock    removed
+//!     node-1.log, history.ndjson            kept
+//! ```
 
 use std::fs;
 use std::io;
@@ -10,15 +20,18 @@ use serde::{Deserialize, Serialize};
 /// The file that marks the directory of a run.
 const MARK: &str = "run.json";
 
+/// The content of the [`MARK`] file.
 #[derive(Serialize, Deserialize)]
 struct RunMark {
-    /// Always 1.
+    /// The version of this format, which is always 1.
     format: u32,
+    /// The command line of the run.
     command: String,
+    /// The process id of the referee.
     process: u32,
 }
 
-/// Why nothing was removed.
+/// The reason why [`clean`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CleanError {
     #[error("{} is not the directory of a run: it has no {MARK}", dir.display())]
@@ -32,40 +45,55 @@ pub enum CleanError {
 /// Marks a directory as belonging to a run of this process.
 pub fn mark(dir: &Path, command: &str) -> io::Result<()> {
     let mark = RunMark { format: 1, command: command.to_owned(), process: std::process::id() };
-    fs::write(
-        dir.join(MARK),
-        serde_json::to_string(&mark).expect("numbers and strings serialise to JSON") + "\n",
-    )
+    let json = serde_json::to_string(&mark).expect("numbers and strings serialise to JSON");
+    fs::write(dir.join(MARK), json + "\n")
 }
 
 /// Removes the data of all nodes below the directory of a run, and returns the removed paths.
 /// Histories, reports and logs stay.
 pub fn clean(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
-    let mark = fs::read_to_string(dir.join(MARK))
-        .ok()
-        .and_then(|text| serde_json::from_str::<RunMark>(&text).ok());
-    let Some(mark) = mark else { return Err(CleanError::NoRun { dir: dir.to_owned() }) };
+    let Some(mark) = read_mark(dir) else { return Err(CleanError::NoRun { dir: dir.to_owned() }) };
     if is_running(mark.process) {
         return Err(CleanError::UnderWay { dir: dir.to_owned(), process: mark.process });
     }
+
     let mut removed = Vec::new();
-    // In a run from somebody else, a link could lead anywhere. `remove_dir_all` follows none.
-    for system in list(dir)?.into_iter().filter(|path| path.is_dir() && !path.is_symlink()) {
-        for path in list(&system)?.into_iter().filter(|path| is_node_data(path)) {
-            let result =
-                if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-            result.map_err(|error| CleanError::Io { path: path.clone(), error })?;
-            removed.push(path);
+    for system_dir in list(dir)? {
+        // In a run from somebody else, a symbolic link could lead anywhere.
+        if !system_dir.is_dir() || system_dir.is_symlink() {
+            continue;
+        }
+
+        for path in list(&system_dir)? {
+            if is_node_data(&path) {
+                remove(&path)?;
+                removed.push(path);
+            }
         }
     }
+
     removed.sort();
     Ok(removed)
 }
 
+fn read_mark(dir: &Path) -> Option<RunMark> {
+    let json = fs::read_to_string(dir.join(MARK)).ok()?;
+    serde_json::from_str(&json).ok()
+}
+
 fn list(dir: &Path) -> Result<Vec<PathBuf>, CleanError> {
-    let entries =
-        fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    entries.map_err(|error| CleanError::Io { path: dir.to_owned(), error })
+    let in_dir = |error| CleanError::Io { path: dir.to_owned(), error };
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(in_dir)? {
+        paths.push(entry.map_err(in_dir)?.path());
+    }
+    Ok(paths)
+}
+
+/// Removes a file or a whole directory. A symbolic link is removed, and never followed.
+fn remove(path: &Path) -> Result<(), CleanError> {
+    let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    result.map_err(|error| CleanError::Io { path: path.to_owned(), error })
 }
 
 /// Returns whether a path is the directory, disk or clock of a node, and not its log.
@@ -79,11 +107,15 @@ fn is_node_data(path: &Path) -> bool {
 /// because process ids are reused.
 #[cfg(target_os = "linux")]
 fn is_running(process: u32) -> bool {
-    let program = fs::read_link(format!("/proc/{process}/exe"));
-    process != std::process::id()
-        && program.is_ok_and(|program| std::env::current_exe().is_ok_and(|own| own == program))
+    if process == std::process::id() {
+        return false;
+    }
+
+    let Ok(program) = fs::read_link(format!("/proc/{process}/exe")) else { return false };
+    std::env::current_exe().is_ok_and(|own_program| own_program == program)
 }
 
+/// Returns whether any process has this id. Without `/proc`, its program is unknown.
 #[cfg(not(target_os = "linux"))]
 fn is_running(process: u32) -> bool {
     let process = i32::try_from(process).ok().and_then(rustix::process::Pid::from_raw);

@@ -1,11 +1,13 @@
-//! The systems that `--systems` can select. The referee can start each of them, send it operations,
-//! and inject faults.
+//! The systems under test. The referee can start each of them, send it operations, and inject
+//! faults. This file turns an item of the flag `--systems` into a [`System`]: see [`system_named`].
 //!
-//! What all systems share:
+//! The parts that the systems share:
 //!
 //! - [`environment`]: the program, the directory, addresses, and fault support
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
+//! - [`namespace`]: the Linux namespaces that keep the network and the disks private
+//! - [`probe`]: tests whether a link between two network namespaces works
 //! - [`delay_line`]: slow links between network namespaces
 //! - [`power`]: the instant of a power failure, which it chooses by intercepting [`syscalls`]
 //! - [`program`], [`messages`]: a user-supplied command, and its protocol of JSON lines
@@ -34,6 +36,7 @@ mod messages;
 mod namespace;
 pub mod network;
 mod power;
+mod probe;
 pub mod process;
 mod program;
 pub mod quorate;
@@ -53,17 +56,18 @@ use self::maelstrom::{Maelstrom, MaelstromWorkload};
 use self::quorate::{ClientSetting, Quorate};
 use crate::shared::system::System;
 
-/// Locks a mutex whose data is consistent even after a panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// One of Quorate's own systems: a mode, and the consistency that its clients request.
+struct OwnSystem {
+    name: &'static str,
+    mode: Mode,
+    setting: ClientSetting,
 }
 
-/// Quorate's own systems: name, mode, and the consistency that clients request.
-const OURS: [(&str, Mode, ClientSetting); 4] = [
-    ("cp", Mode::Cp, ClientSetting::Default),
-    ("ap", Mode::Ap, ClientSetting::Default),
-    ("cp-stale", Mode::Cp, ClientSetting::StaleReads),
-    ("ap-quorum", Mode::Ap, ClientSetting::Quorums),
+const OWN_SYSTEMS: [OwnSystem; 4] = [
+    OwnSystem { name: "cp", mode: Mode::Cp, setting: ClientSetting::Default },
+    OwnSystem { name: "ap", mode: Mode::Ap, setting: ClientSetting::Default },
+    OwnSystem { name: "cp-stale", mode: Mode::Cp, setting: ClientSetting::StaleReads },
+    OwnSystem { name: "ap-quorum", mode: Mode::Ap, setting: ClientSetting::Quorums },
 ];
 
 /// `cp` behind the agent. It is described by a file, like the third-party systems.
@@ -80,18 +84,24 @@ pub fn system_named(
     if let Some(system) = injected_bugs::system_named(name, environment) {
         return Ok(system);
     }
-    if let Some((name, mode, setting)) = OURS.into_iter().find(|(known, ..)| *known == name) {
-        let environment = environment.for_system(name);
-        let name = name.to_owned();
-        return Ok(Box::new(Quorate { name, mode, setting, flags: Vec::new(), environment }));
+
+    if let Some(own) = OWN_SYSTEMS.iter().find(|own| own.name == name) {
+        return Ok(Box::new(Quorate {
+            name: name.to_owned(),
+            mode: own.mode,
+            setting: own.setting,
+            flags: Vec::new(),
+            environment: environment.for_system(name),
+        }));
     }
     if let Some(model) = teaching::MODELS.iter().find(|model| model.name == name) {
         return Ok(Box::new(*model));
     }
-    match ExternalSystem::built_in(name, environment) {
-        Some(system) => Ok(Box::new(system)),
-        None => users_system(name, environment),
+    if let Some(system) = ExternalSystem::built_in(name, environment) {
+        return Ok(Box::new(system));
     }
+
+    UserChoice::parse(name).to_system(environment)
 }
 
 /// The reason why [`system_named`] rejected an item of `--systems`.
@@ -108,59 +118,101 @@ pub enum SystemChoiceError {
     File(#[from] SystemFileError),
 }
 
-fn users_system(
-    given: &str,
-    environment: &TestEnvironment,
-) -> Result<Box<dyn System>, SystemChoiceError> {
-    let named = given.split_once('=').filter(|(name, _)| !name.contains(['/', ':']));
-    let (name, system) = named.map_or((None, given), |(name, system)| (Some(name), system));
-    // The name becomes a directory.
-    let name_or = |of_file: Option<&OsStr>| {
-        let is_plain = |name: &&str| {
-            name.starts_with(char::is_alphanumeric) && !name.contains(char::is_control)
-        };
-        let name = name.or(of_file.and_then(OsStr::to_str)).filter(is_plain).map(str::to_owned);
-        name.ok_or_else(|| SystemChoiceError::InvalidName {
-            given: given.to_owned(),
-            system: system.to_owned(),
-        })
-    };
-    let (workload, command) = match system.split_once(':') {
-        Some(("maelstrom", command)) => (MaelstromWorkload::LinKv, command),
-        Some(("maelstrom-broadcast", command)) => (MaelstromWorkload::Broadcast, command),
-        _ if system.ends_with(".toml") => {
-            let path = Path::new(system);
-            return Ok(Box::new(ExternalSystem::read(
-                &name_or(path.file_stem())?,
-                path,
-                environment,
-            )?));
-        }
-        _ => return Err(SystemChoiceError::Unknown { given: given.to_owned() }),
-    };
-    let words = || command.split_whitespace().map(Path::new);
-    let program = words().rfind(|word| word.is_file()).or(words().next());
-    let program =
-        program.ok_or_else(|| SystemChoiceError::MissingCommand { given: given.to_owned() })?;
-    let name = name_or(program.file_name())?;
-    Ok(Box::new(Maelstrom {
-        environment: environment.for_system(&name),
-        name,
-        workload,
-        command: command.to_owned(),
-    }))
+/// An item of `--systems` that is not a built-in name, such as `mine=maelstrom:./node`.
+struct UserChoice<'a> {
+    /// The whole item, for error messages.
+    given: &'a str,
+    /// The name that the user has chosen, here `mine`.
+    name: Option<&'a str>,
+    /// The rest of the item, here `maelstrom:./node`.
+    system: &'a str,
 }
 
-/// Returns the names of the built-in systems that are not our own nodes.
-fn other_names() -> impl Iterator<Item = &'static str> {
-    built_in::systems().map(|(name, _)| name).chain(teaching::MODELS.iter().map(|model| model.name))
+impl<'a> UserChoice<'a> {
+    fn parse(given: &'a str) -> Self {
+        match given.split_once('=') {
+            // A `=` can also be part of a path or a command, as in `maelstrom:./node --fast=1`.
+            Some((name, system)) if !name.contains(['/', ':']) => {
+                Self { given, name: Some(name), system }
+            }
+            _ => Self { given, name: None, system: given },
+        }
+    }
+
+    fn to_system(
+        &self,
+        environment: &TestEnvironment,
+    ) -> Result<Box<dyn System>, SystemChoiceError> {
+        match self.system.split_once(':') {
+            Some(("maelstrom", command)) => {
+                self.to_maelstrom(MaelstromWorkload::LinKv, command, environment)
+            }
+            Some(("maelstrom-broadcast", command)) => {
+                self.to_maelstrom(MaelstromWorkload::Broadcast, command, environment)
+            }
+            _ if self.system.ends_with(".toml") => {
+                let path = Path::new(self.system);
+                let name = self.name_or(path.file_stem())?;
+                Ok(Box::new(ExternalSystem::read(&name, path, environment)?))
+            }
+            _ => Err(SystemChoiceError::Unknown { given: self.given.to_owned() }),
+        }
+    }
+
+    fn to_maelstrom(
+        &self,
+        workload: MaelstromWorkload,
+        command: &str,
+        environment: &TestEnvironment,
+    ) -> Result<Box<dyn System>, SystemChoiceError> {
+        let words: Vec<&Path> = command.split_whitespace().map(Path::new).collect();
+        let Some(first_word) = words.first() else {
+            return Err(SystemChoiceError::MissingCommand { given: self.given.to_owned() });
+        };
+
+        // `python3 ./node.py` is named after the script, and not after its interpreter.
+        let program = words.iter().rfind(|word| word.is_file()).unwrap_or(first_word);
+        let name = self.name_or(program.file_name())?;
+
+        Ok(Box::new(Maelstrom {
+            environment: environment.for_system(&name),
+            name,
+            workload,
+            command: command.to_owned(),
+        }))
+    }
+
+    /// Returns the name that the user has chosen, or else `file_name`. The name becomes a
+    /// directory, so a name such as `..` is rejected.
+    fn name_or(&self, file_name: Option<&OsStr>) -> Result<String, SystemChoiceError> {
+        let default_name = file_name.and_then(OsStr::to_str);
+        if let Some(name) = self.name.or(default_name)
+            && name.starts_with(char::is_alphanumeric)
+            && !name.contains(char::is_control)
+        {
+            return Ok(name.to_owned());
+        }
+
+        Err(SystemChoiceError::InvalidName {
+            given: self.given.to_owned(),
+            system: self.system.to_owned(),
+        })
+    }
 }
 
 /// Returns the names of all built-in systems, except those with injected bugs.
 pub fn system_names() -> impl Iterator<Item = &'static str> {
-    OURS.iter().map(|(name, ..)| *name).chain(other_names())
+    OWN_SYSTEMS.iter().map(|own| own.name).chain(other_names())
 }
 
+/// Returns the names of the built-in systems that are not in [`OWN_SYSTEMS`].
+fn other_names() -> impl Iterator<Item = &'static str> {
+    let external = built_in::systems().map(|(name, _)| name);
+    let models = teaching::MODELS.iter().map(|model| model.name);
+    external.chain(models)
+}
+
+/// Returns [`system_names`] as a list for an error message.
 fn all_names() -> String {
     system_names().collect::<Vec<_>>().join(", ")
 }
@@ -168,10 +220,18 @@ fn all_names() -> String {
 /// Returns whether the verdict on an item of `--systems` affects the exit code. This is true for
 /// Quorate and the user's systems, and false for the other built-in systems.
 pub fn decides(name: &str) -> bool {
-    let others = other_names();
+    // Like the teaching model that it is derived from, this system is not Quorate.
     #[cfg(any(test, feature = "injected-bugs"))]
-    let others = others.chain([teaching::injected_bugs::FORGETS_FREE.name]);
-    name == CP_AGENT || !others.into_iter().any(|other| other == name)
+    if name == teaching::injected_bugs::FORGETS_FREE.name {
+        return false;
+    }
+
+    name == CP_AGENT || !other_names().any(|other| other == name)
+}
+
+/// Locks a mutex whose data is consistent even after a panic.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -216,7 +276,7 @@ mod tests {
 
     #[test]
     fn an_injected_bug_does_not_change_what_a_system_guarantees() {
-        for (name, mode, _) in injected_bugs::BUGGY {
+        for injected_bugs::BuggySystem { name, mode, .. } in injected_bugs::BUGGY {
             assert_eq!(system(name).guarantees(), system(mode.as_str()).guarantees());
         }
     }

@@ -1,14 +1,22 @@
-//! The child processes that run the servers under test. No child outlives this process.
+//! The child processes that run the servers under test, and the faults that are signals: kill,
+//! pause and terminate.
 //!
-//! Every child has a pipe as its standard input, and exits when the pipe closes. A paused child
-//! (SIGSTOP) cannot notice that, so on Linux the kernel also kills it when its parent dies.
+//! A [`ServerProcess`] is one server across its restarts. Its command may be a shell that starts
+//! the real server, so a fault signals the whole *tree*: the child and all its descendants.
+//!
+//! No child outlives this process, even if this process is killed. A [`ChildSpawner`] gives every
+//! child a pipe as its standard input, and Quorate's servers exit when that pipe closes. A paused
+//! child (SIGSTOP) cannot notice that, so on Linux the kernel also kills a child when its parent
+//! dies.
+//!
+//! The file ends with helpers for short-lived tools, such as `mount` and `ip`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -20,119 +28,13 @@ use tokio::time::Instant;
 
 use super::lock;
 
-/// How long a program may take to exit after its stop signal.
+/// The time that a server gets to exit after its stop signal, when it is dropped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for an orderly stop during a run, in which a leader may hand over its role.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of bytes that are read from the end of a log to find its last lines.
 const LOG_END_BYTES: u64 = 64 << 10;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
-
-type SpawnRequest = (Command, Sender<io::Result<Child>>);
-
-/// Starts child processes, all of them from one thread that lives as long as the spawner. Linux
-/// kills a child when the *thread* that started it ends.
-pub struct ChildSpawner {
-    requests: Sender<SpawnRequest>,
-}
-
-impl ChildSpawner {
-    pub fn new() -> io::Result<Self> {
-        Self::prepared(|| Ok(())).map(|(spawner, ())| spawner)
-    }
-
-    /// Returns a spawner whose thread has run `prepare`, and the result of that. The children
-    /// inherit what `prepare` has changed about the thread.
-    pub(super) fn prepared<T: Send + 'static>(
-        prepare: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<(Self, T)> {
-        let (requests, received): (Sender<SpawnRequest>, Receiver<SpawnRequest>) = channel();
-        let (report, prepared) = channel();
-        thread::Builder::new().name("child-spawner".to_owned()).spawn(move || {
-            let _ = report.send(prepare());
-            for (mut command, reply) in received {
-                // If the receiver is gone, dropping the child closes its standard input, so it
-                // exits.
-                let _ = reply.send(command.spawn());
-            }
-        })?;
-        Ok((Self { requests }, prepared.recv().map_err(io::Error::other)??))
-    }
-
-    /// Starts a child with a pipe as its standard input.
-    pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
-        command.stdin(Stdio::piped());
-        tie_to_parent(&mut command);
-        let (reply, child) = channel();
-        let ended = || io::Error::other("the thread that spawns child processes has exited");
-        self.requests.send((command, reply)).map_err(|_| ended())?;
-        child.recv().map_err(|_| ended())?
-    }
-}
-
-/// Sends SIGTERM to the children, and kills any that do not exit in time. Returns whether all
-/// exited in time.
-pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
-    for child in children.iter_mut() {
-        let _ = send_signal(child, Signal::TERM);
-        // A thread of the child may be blocked on standard input.
-        drop(child.stdin.take());
-    }
-    let deadline = Instant::now() + timeout;
-    let mut all_ended = true;
-    for child in children {
-        if !wait_until(child, deadline) {
-            all_ended = false;
-            let _ = child.kill().and_then(|()| child.wait());
-        }
-    }
-    all_ended
-}
-
-/// Waits for a child to exit. Returns false if the deadline passes first.
-fn wait_until(child: &mut Child, deadline: Instant) -> bool {
-    while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
-        thread::sleep(POLL_PERIOD);
-    }
-    matches!(child.try_wait(), Ok(Some(_)))
-}
-
-/// Signals a child. The child must not have been reaped, or its id could belong to another process.
-fn send_signal(child: &Child, signal: Signal) -> io::Result<()> {
-    Ok(kill_process(Pid::from_child(child), signal)?)
-}
-
-/// Runs a program to completion with this input. If it fails, the error contains its standard
-/// error.
-pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
-    // If the program exits before reading all input, its standard error explains why.
-    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
-    let output = child.wait_with_output()?;
-    if !output.status.success() {
-        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(())
-}
-
-/// Returns the first program that is not on the path, with the Debian package that has it. Takes
-/// pairs of program and package.
-pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed =
-        |program: &str| std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    let (program, package) = programs.iter().find(|(program, _)| !is_installed(program))?;
-    Some(format!("the program {program} is not installed: apt-get install {package}"))
-}
-
-/// Quotes a text as one shell word.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = !text.is_empty()
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
-}
 
 /// A server's command line, the same for each start.
 #[derive(Clone, Debug)]
@@ -147,19 +49,26 @@ pub struct ProcessConfig {
 }
 
 impl ProcessConfig {
+    /// Returns the configuration of a server that is stopped with SIGKILL.
     pub fn new(program: impl Into<PathBuf>, args: Vec<String>, log: PathBuf) -> Self {
         Self { program: program.into(), args, env: Vec::new(), log, stop_signal: Signal::KILL }
     }
 }
 
-/// A server that can be started, killed, paused, and started again on the same disk.
+/// A server that can be started, killed, paused, and started again on the same disk. Dropping it
+/// stops the server with its stop signal, which can block for up to [`STOP_TIMEOUT`].
 pub struct ServerProcess {
     config: ProcessConfig,
     state: Mutex<ChildState>,
 }
 
+/// The current process of a server.
+///
+/// Whatever stops the server on purpose takes the child out first. A child that is still here and
+/// has exited was therefore not stopped by the referee, which is how crashes are detected.
 #[derive(Default)]
 struct ChildState {
+    /// The child, or `None` before the first start and after the referee has stopped it.
     child: Option<Child>,
     is_paused: bool,
 }
@@ -186,12 +95,16 @@ impl ServerProcess {
         prepare: impl FnOnce(&mut Command),
     ) -> anyhow::Result<()> {
         let ProcessConfig { program, args, env, log, .. } = &self.config;
+
+        // The log is appended to, so that it covers all restarts.
         let output = OpenOptions::new().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
+
         let mut command = Command::new(program);
-        command.args(args).envs(env.iter().map(|(name, value)| (name, value)));
+        command.args(args).envs(env.iter().cloned());
         command.stdout(output.try_clone()?).stderr(output);
         prepare(&mut command);
+
         let child = spawner
             .spawn(command)
             .with_context(|| format!("cannot start {}", program.display()))?;
@@ -201,51 +114,52 @@ impl ServerProcess {
 
     /// Takes the pipes of standard input and output, if the server was started with piped output.
     pub fn take_pipes(&self) -> Option<(ChildStdin, ChildStdout)> {
-        self.state().child.as_mut().and_then(|child| child.stdin.take().zip(child.stdout.take()))
+        let mut state = self.state();
+        let child = state.child.as_mut()?;
+        child.stdin.take().zip(child.stdout.take())
     }
 
     /// Returns the exit status if the server has exited by itself.
     pub fn exit_status(&self) -> io::Result<Option<ExitStatus>> {
-        self.state().child.as_mut().map_or(Ok(None), Child::try_wait)
+        match &mut self.state().child {
+            Some(child) => child.try_wait(),
+            None => Ok(None),
+        }
     }
 
     /// Returns whether the server has died of a SIGKILL that the referee did not send.
     pub fn was_killed_from_outside(&self) -> bool {
-        let status = self.exit_status().ok().flatten();
-        status.is_some_and(|status| status.signal() == Some(Signal::KILL.as_raw()))
+        let Ok(Some(status)) = self.exit_status() else { return false };
+        status.signal() == Some(Signal::KILL.as_raw())
     }
 
     /// Returns an error with the last line of the log if the server has exited by itself.
     pub fn check_alive(&self) -> anyhow::Result<()> {
-        match self.exit_status()? {
-            None => Ok(()),
-            Some(status) => {
-                let log = self.config.log.display();
-                bail!("the server that logs to {log} exited ({status}): {}", self.last_log_line())
-            }
-        }
+        let Some(status) = self.exit_status()? else { return Ok(()) };
+        let log = self.config.log.display();
+        bail!("the server that logs to {log} exited ({status}): {}", self.last_log_line())
     }
 
     /// Returns whether the server runs and is not paused.
     pub fn is_running(&self) -> bool {
-        let state = &mut *self.state();
-        !state.is_paused
-            && state.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+        let mut state = self.state();
+        !state.is_paused && state.child.as_mut().is_some_and(has_not_exited)
     }
 
     /// Pauses the server and the processes that it has started (SIGSTOP).
     pub fn pause(&self) -> anyhow::Result<()> {
-        self.set_paused(true, Signal::STOP)
+        self.pause_or_resume(Signal::STOP)
     }
 
     /// Resumes a paused server (SIGCONT).
     pub fn resume(&self) -> anyhow::Result<()> {
-        self.set_paused(false, Signal::CONT)
+        self.pause_or_resume(Signal::CONT)
     }
 
-    fn set_paused(&self, is_paused: bool, signal: Signal) -> anyhow::Result<()> {
+    fn pause_or_resume(&self, signal: Signal) -> anyhow::Result<()> {
         let mut state = self.state();
-        state.is_paused = is_paused;
+        state.is_paused = signal == Signal::STOP;
+
         let child = state.running()?;
         send_signal(child, signal)?;
         signal_all(&descendants_of(child), signal);
@@ -271,9 +185,12 @@ impl ServerProcess {
     /// does. Waits until all have exited, and kills those that take too long.
     pub async fn terminate(&self) -> anyhow::Result<()> {
         let child = self.take_child().context("the process is not running")?;
+
+        // The descendants are listed first, because they get a new parent when the child exits.
         let descendants = descendants_of(&child);
         send_signal(&child, Signal::TERM)?;
         signal_all(&descendants, Signal::TERM);
+
         tokio::task::spawn_blocking(move || wait_for_tree(child, descendants)).await?
     }
 
@@ -286,24 +203,105 @@ impl ServerProcess {
 impl Drop for ServerProcess {
     fn drop(&mut self) {
         let Some(mut child) = self.take_child() else { return };
-        let signal = self.config.stop_signal;
-        if signal != Signal::KILL {
-            // A paused server would not see the signal.
+
+        let stop_signal = self.config.stop_signal;
+        if stop_signal != Signal::KILL {
+            // A paused server would not see its stop signal.
             signal_all(&descendants_of(&child), Signal::CONT);
-            let _ = send_signal(&child, Signal::CONT).and_then(|()| send_signal(&child, signal));
+            if send_signal(&child, Signal::CONT).is_ok() {
+                let _ = send_signal(&child, stop_signal);
+            }
             wait_until(&mut child, Instant::now() + STOP_TIMEOUT);
         }
-        if let Ok(None) = child.try_wait() {
+
+        if has_not_exited(&mut child) {
             let _ = kill_tree(child);
         }
     }
 }
 
+/// Starts child processes, all of them from one thread that lives as long as the spawner. The
+/// thread is needed because Linux kills a child when the *thread* that started it ends, and a
+/// thread of a pool may end at any time. On Linux, dropping the spawner kills its children.
+pub struct ChildSpawner {
+    requests: Sender<SpawnRequest>,
+}
+
+struct SpawnRequest {
+    command: Command,
+    respond_to: Sender<io::Result<Child>>,
+}
+
+impl ChildSpawner {
+    /// Starts the spawner's thread.
+    pub fn new() -> io::Result<Self> {
+        let (spawner, ()) = Self::prepared(|| Ok(()))?;
+        Ok(spawner)
+    }
+
+    /// Returns a spawner whose thread has run `prepare`, and the result of `prepare`. The children
+    /// inherit what `prepare` has changed about the thread, such as a seccomp filter.
+    pub(super) fn prepared<T: Send + 'static>(
+        prepare: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<(Self, T)> {
+        let (requests, incoming) = channel();
+        let (report_prepared, prepared) = channel();
+        thread::Builder::new().name("child-spawner".to_owned()).spawn(move || {
+            let _ = report_prepared.send(prepare());
+            for SpawnRequest { mut command, respond_to } in incoming {
+                // If the receiver is gone, dropping the child closes its standard input.
+                let _ = respond_to.send(command.spawn());
+            }
+        })?;
+
+        let result_of_prepare = prepared.recv().map_err(io::Error::other)?;
+        Ok((Self { requests }, result_of_prepare?))
+    }
+
+    /// Starts a child with a pipe as its standard input.
+    pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
+        command.stdin(Stdio::piped());
+        tie_to_parent(&mut command);
+
+        let thread_exited =
+            || io::Error::other("the thread that spawns child processes has exited");
+        let (respond_to, response) = channel();
+        self.requests.send(SpawnRequest { command, respond_to }).map_err(|_| thread_exited())?;
+        response.recv().map_err(|_| thread_exited())?
+    }
+}
+
+/// Sends SIGTERM to the children, and kills any that do not exit in time. Returns whether all
+/// exited in time.
+pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
+    // All children are signalled before the first wait, so that they stop concurrently.
+    for child in children.iter_mut() {
+        let _ = send_signal(child, Signal::TERM);
+        // A thread of the child may be blocked on standard input.
+        drop(child.stdin.take());
+    }
+
+    let deadline = Instant::now() + timeout;
+    let mut all_in_time = true;
+    for child in children {
+        if wait_until(child, deadline) {
+            continue;
+        }
+        all_in_time = false;
+        if child.kill().is_ok() {
+            let _ = child.wait();
+        }
+    }
+    all_in_time
+}
+
+/// Waits for a tree that has received SIGTERM, and kills what is left after the timeout.
 fn wait_for_tree(mut child: Child, mut descendants: Vec<RawPid>) -> anyhow::Result<()> {
     let deadline = Instant::now() + TERMINATE_TIMEOUT;
     if !wait_until(&mut child, deadline) {
         return kill_tree(child);
     }
+
     // A shell exits before the server that it has started.
     while !descendants.is_empty() && Instant::now() < deadline {
         thread::sleep(POLL_PERIOD);
@@ -311,6 +309,18 @@ fn wait_for_tree(mut child: Child, mut descendants: Vec<RawPid>) -> anyhow::Resu
     }
     signal_all(&descendants, Signal::KILL);
     Ok(())
+}
+
+/// Waits for a child to exit. Returns false if the deadline passes first.
+fn wait_until(child: &mut Child, deadline: Instant) -> bool {
+    while has_not_exited(child) && Instant::now() < deadline {
+        thread::sleep(POLL_PERIOD);
+    }
+    matches!(child.try_wait(), Ok(Some(_)))
+}
+
+fn has_not_exited(child: &mut Child) -> bool {
+    matches!(child.try_wait(), Ok(None))
 }
 
 /// Returns false for a process that has exited, even if its new parent has not reaped it yet.
@@ -322,11 +332,16 @@ fn is_alive(process: RawPid) -> bool {
 
 /// Kills a child and its descendants. They are listed first, because the kill reparents them.
 fn kill_tree(mut child: Child) -> anyhow::Result<()> {
-    let children = descendants_of(&child);
+    let descendants = descendants_of(&child);
     child.kill()?;
     child.wait()?;
-    signal_all(&children, Signal::KILL);
+    signal_all(&descendants, Signal::KILL);
     Ok(())
+}
+
+/// Signals a child. The child must not have been reaped, or its id could belong to another process.
+fn send_signal(child: &Child, signal: Signal) -> io::Result<()> {
+    Ok(kill_process(Pid::from_child(child), signal)?)
 }
 
 fn signal_all(processes: &[RawPid], signal: Signal) {
@@ -336,15 +351,62 @@ fn signal_all(processes: &[RawPid], signal: Signal) {
     }
 }
 
-/// Returns the last lines of a log that are not empty.
+/// Returns the last lines of a log that are not empty. An unreadable log has no lines.
 pub fn last_lines(log: &Path, count: usize) -> Vec<String> {
-    let mut end = Vec::new();
-    let _ = fs::File::open(log).and_then(|mut file| {
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END_BYTES)))?;
-        file.take(LOG_END_BYTES).read_to_end(&mut end)
-    });
-    let end = String::from_utf8_lossy(&end);
-    let mut lines: Vec<_> =
-        end.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
+    let mut bytes = Vec::new();
+    let _ = read_log_end(log, &mut bytes);
+
+    let text = String::from_utf8_lossy(&bytes);
+    let mut lines: Vec<String> =
+        text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
     lines.split_off(lines.len().saturating_sub(count))
+}
+
+fn read_log_end(log: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
+    let mut file = fs::File::open(log)?;
+    let start = file.metadata()?.len().saturating_sub(LOG_END_BYTES);
+    file.seek(SeekFrom::Start(start))?;
+    file.take(LOG_END_BYTES).read_to_end(bytes)
+}
+
+/// Runs a program to completion with this input. If it fails, the error contains its standard
+/// error.
+pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
+
+    // Dropping the pipe ends the input. If the program exits before it has read everything, its
+    // standard error explains more than the failed write.
+    if let Some(mut stdin) = child.stdin.take() {
+        let _ = stdin.write_all(input.as_bytes());
+    }
+
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(())
+}
+
+/// Returns advice on installing the first program that is not on the path. Takes pairs of a program
+/// and the Debian package that has it.
+pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    for (program, package) in programs {
+        let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+        if !is_installed {
+            return Some(format!(
+                "the program {program} is not installed: apt-get install {package}"
+            ));
+        }
+    }
+    None
+}
+
+/// Quotes a text as one shell word.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = !text.is_empty()
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
