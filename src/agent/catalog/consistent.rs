@@ -40,7 +40,7 @@ pub(crate) async fn read_groups(
     }
 
     // The copy is complete and current, so it may report a service as absent.
-    state.confirm(&scope);
+    state.mark_complete(&scope);
     state.set_stale_reason(None);
     Ok(state)
 }

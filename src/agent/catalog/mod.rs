@@ -9,8 +9,9 @@
 //! - [`host`], [`details`], [`instance`]: a member as an instance of a service
 //! - [`tags`], [`member`]: the compact form in which the copy keeps a member
 //! - [`scope`], [`demand`]: the part of the registry that may be copied, and the part that is
-//! - [`state`]: the copy, and the rules for when it may report an entry as absent
-//! - [`filter`], [`mod@follow`]: the watch that keeps the copy up to date
+//! - [`service_map`], [`state`]: the copy, and the rules for when it may report an entry as absent
+//! - [`filter`], [`feed`]: the watch that writes into the copy
+//! - [`staleness`], [`mod@follow`]: the task that decides when the copy is current
 //! - [`group_list`]: the names of the groups that are not copied
 //! - [`consistent`]: a temporary copy for one consistent query
 //! - this file: sharing the copy between tasks
@@ -18,6 +19,7 @@
 mod consistent;
 mod demand;
 mod details;
+mod feed;
 mod filter;
 mod follow;
 mod group_list;
@@ -25,6 +27,8 @@ mod host;
 mod instance;
 mod member;
 mod scope;
+mod service_map;
+mod staleness;
 mod state;
 mod tags;
 
@@ -42,11 +46,11 @@ pub(crate) use self::demand::{Followed, Need};
 pub(crate) use self::details::{
     CheckSummary, InstanceDetails, SharedMember, TaggedAddress, Weights,
 };
-pub use self::follow::FRESHNESS;
 pub(crate) use self::follow::follow;
 pub use self::host::{Host, InvalidHost};
 pub(crate) use self::instance::Instance;
 pub(crate) use self::member::CatalogMember;
+pub use self::staleness::FRESHNESS;
 pub(crate) use self::state::{CatalogState, Uncertain};
 pub(crate) use self::tags::TagSet;
 

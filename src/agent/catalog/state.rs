@@ -1,83 +1,56 @@
-//! The data of the catalog, and the rules for serving it (protocol G1). This module does no I/O.
+//! The agent's copy of the registry, and the rules for serving it (protocol G1). This module does
+//! no I/O.
 //!
 //! A stale list of members is still useful, but a wrong "this service does not exist" takes a
-//! running service away. So the copy needs more evidence to deny an entry than to list it:
+//! running service away. So the copy needs more evidence to deny an entry than to list it.
 //!
-//! - The copy is *complete* once it has received a whole state from a trustworthy server, which is
-//!   a server that is sure (`ap`) or reaches a majority (`cp`). From then on it lists its entries,
-//!   even during an outage.
-//! - The copy is *current* while its watch keeps up with such a server. Only then does it report an
-//!   entry as absent. Otherwise a query without a match fails with [`Uncertain`].
+//! To list entries, the copy has to be:
 //!
-//! A *service* is a group whose members are addresses. Queries ignore case but group names do not,
-//! so one service name can have several *spellings*, such as `web` and `Web`. An *index* is
-//! Consul's version number of a result: a blocking query waits until the index changes.
+//! - *complete*: it has once received a whole state from a *trustworthy* server, which is a server
+//!   that is sure (`ap`) or reaches a majority (`cp`). It stays complete during an outage.
+//! - *loaded* for the queried part, if the agent copies services on demand (see [`Demand`]).
+//!
+//! To report an entry as absent, it also has to be:
+//!
+//! - *current*: its watch keeps up with a trustworthy server.
+//! - *in scope* for the key: the agent watches the key, and may read it (see [`Scope`]).
+//!
+//! A query that lacks this evidence fails with [`Uncertain`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, Member, Meta, Name, Token};
+use quorate_api::{Entry, Group, Holder, Member, Name};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
 use super::host::OwnerAddress;
 use super::member::CatalogMember;
 use super::scope::Scope;
-use crate::index::next_index;
+use super::service_map::ServiceMap;
 
-/// The services and the owners that are addresses, as far as the agent knows them.
+/// The members and the owners that are addresses, as far as the agent knows them.
 ///
 /// Invariants:
-/// - No service is empty.
-/// - Groups that differ only in case are never merged, because different tenants may write them.
-/// - A service's index changes whenever its instances change, and never repeats.
-/// - No query is served before the copy is complete, because a partial group would remove live
-///   services from a load balancer.
+/// - A service is listed only once it is complete and loaded, because a partial group would remove
+///   live instances from a load balancer.
 /// - An entry is reported as absent only while the copy is current, and only within its scope.
-/// - A group is served only once it is loaded, because an unsure server may have sent a part of it.
 #[derive(Debug)]
 pub(crate) struct CatalogState {
-    services: BTreeMap<Group, Service>,
-    /// The number of instances in `services`. One member can stand for several instances.
-    instance_count: usize,
-    /// The groups in `services`, by their names in lower case.
-    spellings: BTreeMap<String, Spellings>,
-    /// The members in `services`, by each of their [`machine_keys`].
-    machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
+    services: ServiceMap,
     /// The names whose owners are addresses.
     owners: BTreeMap<Name, OwnerAddress>,
-    /// The index of the last change of any service.
-    index: u64,
-    /// The index at which a service last became empty. All absent services report this index.
-    absent_index: u64,
     /// True once a trustworthy server has sent a whole state. It is never reset.
     is_complete: bool,
     /// The reason why the copy is not current, if it is not.
     stale_reason: Option<StaleReason>,
     /// The parts of the registry that are wanted and loaded.
     pub(super) demand: Demand,
-    /// The keys that the watch could show when the copy was last confirmed.
+    /// The keys that the watch could show when the copy was last marked as complete.
     scope: Scope,
     /// All scopes that the copy has had since the agent started. Clients may still use an address
     /// that was served under an earlier scope.
     past_scopes: BTreeSet<Scope>,
-}
-
-#[derive(Debug, Default)]
-struct Service {
-    /// Shared, so that a response can be rendered after the lock on the copy is released.
-    members: BTreeMap<Member, Arc<CatalogMember>>,
-}
-
-/// The groups whose names differ only in case. There is usually just one.
-#[derive(Debug, Default)]
-struct Spellings {
-    /// The lowest fencing token that the copy has seen in each group, which indicates the group's
-    /// age.
-    groups: BTreeMap<Group, Token>,
-    /// The index is shared, so that it also increases when a name starts resolving to a different
-    /// group.
-    index: u64,
 }
 
 /// [`Scope::may_read_service`] or [`Scope::may_read_name`].
@@ -122,15 +95,9 @@ pub(crate) enum Uncertain {
 impl CatalogState {
     /// Creates an incomplete copy that begins by loading the part `first`.
     pub(super) fn new(first: Subscription) -> Self {
-        let index = next_index(0);
         Self {
-            services: BTreeMap::new(),
-            instance_count: 0,
-            spellings: BTreeMap::new(),
-            machines: BTreeMap::new(),
+            services: ServiceMap::new(),
             owners: BTreeMap::new(),
-            index,
-            absent_index: index,
             is_complete: false,
             stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
             demand: Demand::beginning_with(first),
@@ -139,17 +106,14 @@ impl CatalogState {
         }
     }
 
-    /// Returns the index of the list of all services.
+    /// Returns a number that increases whenever any service changes.
     pub fn index(&self) -> u64 {
-        self.index
+        self.services.index()
     }
 
-    /// Returns the index of one service, whether or not the service exists.
+    /// Returns a number that increases whenever this service changes, appears or disappears.
     pub fn index_of(&self, service: &str) -> u64 {
-        match self.spellings.get(&service.to_ascii_lowercase()) {
-            Some(spellings) => spellings.index,
-            None => self.absent_index,
-        }
+        self.services.index_of(service)
     }
 
     pub fn is_current(&self) -> bool {
@@ -165,7 +129,7 @@ impl CatalogState {
         matches!(self.stale_reason, Some(StaleReason::Fault(_)))
     }
 
-    /// Returns whether a query will soon get a better result than now.
+    /// Returns whether a query should wait, because its part is being loaded or looked up.
     pub(super) fn is_loading(&self, need: Need, now: Instant) -> bool {
         if self.has_fault() {
             return false;
@@ -176,9 +140,12 @@ impl CatalogState {
         }
     }
 
-    /// Returns the numbers of services and of instances.
-    pub fn counts(&self) -> (usize, usize) {
-        (self.services.len(), self.instance_count)
+    pub fn service_count(&self) -> usize {
+        self.services.service_count()
+    }
+
+    pub fn instance_count(&self) -> usize {
+        self.services.instance_count()
     }
 
     /// Returns whether any service is known to exist, even one that is not loaded.
@@ -196,7 +163,7 @@ impl CatalogState {
         if self.services.is_empty() {
             self.check_current()?;
         }
-        Ok(self.services.values().flat_map(|service| service.members.values()).collect())
+        Ok(self.services.all_members())
     }
 
     /// Returns the members of a service that have an instance with all these tags, in order.
@@ -206,11 +173,7 @@ impl CatalogState {
         tags: &[&str],
     ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
-
-        let mut found = Vec::new();
-        if let Some(service) = self.find(service) {
-            found.extend(service.members.values().filter(|member| member.has_tags(tags)));
-        }
+        let found = self.services.members(service, tags, &self.demand.loaded);
 
         // An empty result denies that such instances exist, which needs more evidence.
         if found.is_empty() {
@@ -226,11 +189,11 @@ impl CatalogState {
         group: &Group,
         member: &Member,
     ) -> Result<Option<&CatalogMember>, Uncertain> {
-        let found = self.services.get(group).and_then(|service| service.members.get(member));
+        let found = self.services.member(group, member);
         if found.is_none() {
             self.check_absent(group.as_str(), Scope::may_read_service)?;
         }
-        Ok(found.map(Arc::as_ref))
+        Ok(found)
     }
 
     /// Returns whether the agent shows this group to all its clients.
@@ -238,34 +201,13 @@ impl CatalogState {
         self.scope.contains_group(group.as_str())
     }
 
-    /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
-    /// one whose name differs only in case.
-    fn find(&self, service: &str) -> Option<&Service> {
-        let loaded = &self.demand.loaded;
-        if let Some(exact) = self.services.get(service)
-            && loaded.has_group(service)
-        {
-            return Some(exact);
-        }
-
-        let lower = service.to_ascii_lowercase();
-        let spellings = &self.spellings.get(&lower)?.groups;
-        let candidates = spellings.iter().filter(|(group, _)| loaded.has_group(group.as_str()));
-        let (group, _) = candidates.min_by_key(|(group, lowest_token)| {
-            // `false` sorts first.
-            let has_upper_case = group.as_str() != lower;
-            (has_upper_case, **lowest_token)
-        })?;
-        self.services.get(group)
-    }
-
-    /// Returns the members with this host, node name or node address, which is in lower case.
+    /// Returns the members with this host, node name or node address, given in lower case. The
+    /// result may be partial, because no evidence is checked.
     pub fn members_at<'a>(
         &'a self,
         machine: &str,
     ) -> impl Iterator<Item = &'a CatalogMember> + use<'a> {
-        let keys = self.machines.get(machine).into_iter().flatten();
-        keys.map(|(group, member)| self.services[group].members[member].as_ref())
+        self.services.members_at(machine)
     }
 
     /// Returns the owner of a name, if it is an address.
@@ -350,8 +292,8 @@ impl CatalogState {
             return false;
         }
 
-        // Clients can make up any number of names, so a service that is missing from the list of
-        // groups is loaded only after a server has confirmed that it exists.
+        // Clients can make up any number of names. So a service that is missing from the list of
+        // groups is first looked up, and is loaded only if a server says that it exists.
         if let Need::Service(service) = need
             && !self.demand.is_listed(service)
         {
@@ -366,7 +308,7 @@ impl CatalogState {
     }
 
     /// Marks the copy as complete within this scope.
-    pub(super) fn confirm(&mut self, scope: &Scope) {
+    pub(super) fn mark_complete(&mut self, scope: &Scope) {
         self.is_complete = true;
         if self.scope != *scope {
             self.scope.clone_from(scope);
@@ -390,79 +332,20 @@ impl CatalogState {
                 };
             }
             Holder::Member(group, member) => match CatalogMember::new(group, member, &entry.meta) {
-                Some(new) => self.insert_member(Arc::new(new), entry.token),
-                None => self.remove_member(group, member),
+                Some(new) => self.services.insert(Arc::new(new), entry.token),
+                None => self.services.remove(group, member),
             },
         }
-    }
-
-    fn insert_member(&mut self, new: Arc<CatalogMember>, token: Token) {
-        let CatalogMember { service: group, member, .. } = &*new;
-        let service = self.services.entry(group.clone()).or_default();
-        if let Some(old) = service.members.insert(member.clone(), new.clone()) {
-            // A member that rejoins under a new lease is not a change for a load balancer.
-            if old.is_described_by(&new.meta) {
-                return;
-            }
-            self.remove_derived(&old);
-        }
-
-        self.instance_count += new.summaries().len();
-        for key in machine_keys(&new) {
-            self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
-        }
-
-        // Raise the index of the service, and of the list of all services.
-        self.index = next_index(self.index);
-        let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
-        let lowest_token = spellings.groups.entry(group.clone()).or_insert(token);
-        *lowest_token = token.min(*lowest_token);
-        spellings.index = self.index;
     }
 
     pub(super) fn remove(&mut self, holder: &Holder) {
         match holder {
             Holder::Owner(name, _) => drop(self.owners.remove(name)),
-            Holder::Member(group, member) => self.remove_member(group, member),
+            Holder::Member(group, member) => self.services.remove(group, member),
         }
     }
 
-    fn remove_member(&mut self, group: &Group, member: &Member) {
-        let Some(service) = self.services.get_mut(group) else { return };
-        let Some(removed) = service.members.remove(member) else { return };
-
-        self.index = next_index(self.index);
-        let lower = group.as_str().to_ascii_lowercase();
-        let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");
-        spellings.index = self.index;
-
-        // Forget a service without members. Its index must not go back, so the shared index of
-        // absent services takes over.
-        if service.members.is_empty() {
-            self.services.remove(group);
-            spellings.groups.remove(group);
-        }
-        if spellings.groups.is_empty() {
-            self.spellings.remove(&lower);
-            self.absent_index = self.index;
-        }
-
-        self.remove_derived(&removed);
-    }
-
-    /// Subtracts a member that was removed or replaced from `instance_count` and `machines`.
-    fn remove_derived(&mut self, removed: &CatalogMember) {
-        self.instance_count -= removed.summaries().len();
-        for key in machine_keys(removed) {
-            let Some(members) = self.machines.get_mut(&key) else { continue };
-            members.remove(&(removed.service.clone(), removed.member.clone()));
-            if members.is_empty() {
-                self.machines.remove(&key);
-            }
-        }
-    }
-
-    /// Removes everything but these entries.
+    /// Removes everything but these entries of the watch, whose metadata the copy then shares.
     pub(super) fn retain<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
         let mut names = BTreeSet::new();
         let mut members = BTreeSet::new();
@@ -473,49 +356,19 @@ impl CatalogState {
                 }
                 Holder::Member(group, member) => {
                     members.insert((group, member));
-                    self.share_meta(group, member, &entry.meta);
+                    self.services.share_meta(group, member, &entry.meta);
                 }
             }
         }
 
         self.owners.retain(|name, _| names.contains(name));
-
-        // Members are removed one by one, which keeps the indexes and the count correct.
-        let mut gone = Vec::new();
-        for (group, service) in &self.services {
-            for member in service.members.keys() {
-                if !members.contains(&(group, member)) {
-                    gone.push((group.clone(), member.clone()));
-                }
-            }
-        }
-        for (group, member) in gone {
-            self.remove_member(&group, &member);
-        }
+        self.services.retain(&members);
     }
-
-    /// Makes a member share the watch's allocation of its metadata, so that the text is not in
-    /// memory twice. A watch that has read its state again has new allocations, but reports only
-    /// the entries that have changed.
-    fn share_meta(&mut self, group: &Group, member: &Member, meta: &Meta) {
-        if let Some(service) = self.services.get_mut(group)
-            && let Some(known) = service.members.get_mut(member)
-            && known.meta == *meta
-        {
-            Arc::make_mut(known).meta = meta.clone();
-        }
-    }
-}
-
-/// Returns the keys under which node lookups and reverse lookups find a member.
-fn machine_keys(member: &CatalogMember) -> [String; 3] {
-    [member.host.to_string(), member.node_name().into_owned(), member.node_address().to_string()]
-        .map(|key| key.to_ascii_lowercase())
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{Revision, UnixMillis};
+    use quorate_api::{Revision, Token, UnixMillis};
 
     use super::*;
 
@@ -536,7 +389,11 @@ mod tests {
     fn current(part: Subscription) -> CatalogState {
         let mut state = CatalogState::new(part);
         let all = vec![String::new()];
-        state.confirm(&Scope { watched: all.clone(), readable_groups: all, ..Scope::default() });
+        state.mark_complete(&Scope {
+            watched: all.clone(),
+            readable_groups: all,
+            ..Scope::default()
+        });
         state.set_stale_reason(None);
         state
     }

@@ -45,9 +45,10 @@ pub(super) async fn metrics(
     Extension(admission): Extension<Arc<Admission>>,
 ) -> HttpResponse {
     let metrics = &api.metrics;
-    let (services, instances) = api.catalogs.services.read().counts();
-    metrics.services.set(services as i64);
-    metrics.instances.set(instances as i64);
+    let state = api.catalogs.services.read();
+    metrics.services.set(state.service_count() as i64);
+    metrics.instances.set(state.instance_count() as i64);
+    drop(state);
 
     // An agent that uses two modes has two copies, and is only as healthy as the worse one.
     let copies = [&api.catalogs.services, &api.catalogs.names];
