@@ -5,7 +5,7 @@
 //! therefore enforce that client's permissions, and not those of the agent.
 //!
 //! The [`ConsulApi`] also remembers a [`LastRead`] for each read of keys. Consul's clients expect
-//! an *index* with each response, which changes exactly when the response does. The registry has no
+//! an *index* with each response, which changes whenever the response does. The registry has no
 //! such number for a list or an absent key, because it keeps no trace of a deleted name. The agent
 //! makes one by comparing each result with the previous one.
 

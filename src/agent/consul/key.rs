@@ -199,6 +199,14 @@ impl Key {
     }
 }
 
+/// Converts the key in a request's path into a name.
+pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
+    if key.is_empty() {
+        return Err(ApiError::bad("Missing key name"));
+    }
+    Ok(key.parse()?)
+}
+
 /// Converts a revision into an index: twice the revision in `cp`, or twice the clock value of an
 /// entry's revision in `ap`. The doubling frees the lowest bit for [`Key::index`].
 ///

@@ -9,21 +9,26 @@
 //! - [`request`], [`response`], [`duration`]: extractors, responses and errors in Consul's format
 //! - [`limits`], [`body`]: the queues and the memory that clients share (protocol G5)
 //! - [`about`]: the agent itself, and its servers
-//! - [`shapes`], [`coalescing`], [`services`]: the catalog, from the agent's copy
+//! - [`services`], [`catalog_query`], [`coalescing`]: queries of the agent's copy
+//! - [`catalog_body`], [`shapes`]: the JSON of their responses
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`definition_files`], [`loader`]: registrations from `--config-dir` (protocol G9)
-//! - [`key`], [`reads`], [`lists`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
+//! - [`key`], [`writes`]: keys, as names at the servers (protocol G2)
+//! - [`reads`], [`key_reader`], [`lists`]: plain and blocking reads of keys (protocol G3)
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
 
 mod about;
 mod api;
 mod body;
+mod catalog_body;
+mod catalog_query;
 mod coalescing;
 mod definition_files;
 mod definitions;
 mod duration;
 mod fields;
 mod key;
+mod key_reader;
 mod limits;
 mod lists;
 mod loader;

@@ -12,10 +12,11 @@ use axum::routing::{MethodRouter, any, get, put};
 use quorate_api::Mode;
 
 use super::api::ConsulApi;
+use super::catalog_query::Listing;
 use super::local::{self, HealthSelector};
 use super::request::{ConsulRequest, PathRest};
 use super::response::ApiError;
-use super::services::{self, Listing};
+use super::services;
 use super::{about, reads, register, sessions, writes};
 use crate::health::HealthStatus;
 

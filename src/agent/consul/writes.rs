@@ -24,9 +24,9 @@ use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
 use super::api::{ConsulApi, Registry};
-use super::key::{Content, Key};
+use super::key::{Content, Key, parse_name};
+use super::key_reader::read_key;
 use super::lists::read_page;
-use super::reads::{parse_name, read_key};
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
