@@ -110,7 +110,7 @@ async fn serve_datagrams(socket: Arc<UdpSocket>, zone: &Arc<Zone>) {
             Ok(Attempt::Response(response)) => {
                 let _ = datagram::send(&socket, &response, &path).await;
             }
-            Ok(Attempt::Deferred(_) | Attempt::Loading(_)) => {
+            Ok(Attempt::Resolving(_) | Attempt::Loading(_)) => {
                 deferred.spawn(respond_later(socket.clone(), zone.clone(), query.to_vec(), path));
             }
             Ok(Attempt::Ignored) | Err(_) => {}

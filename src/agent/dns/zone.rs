@@ -61,8 +61,8 @@ pub(super) enum Attempt {
     Response(Vec<u8>),
     /// The message gets no response.
     Ignored,
-    /// The query should be tried again after these lookups.
-    Deferred(PendingLookups),
+    /// The query should be tried again after these host lookups.
+    Resolving(PendingLookups),
     /// The query should be tried again when the catalog has loaded more.
     Loading(PendingLoad),
 }
@@ -102,7 +102,7 @@ impl Zone {
             match self.try_respond(bytes, protocol, may_defer) {
                 Attempt::Response(response) => return Some(response),
                 Attempt::Ignored => return None,
-                Attempt::Deferred(lookups) => {
+                Attempt::Resolving(lookups) => {
                     let _ = timeout(PARTIAL_WAIT, lookups.finished()).await;
                 }
                 Attempt::Loading(load) => load.progressed().await,
@@ -139,7 +139,7 @@ impl Zone {
                 response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
             let wait = if has_only_alias { EMPTY_WAIT } else { PARTIAL_WAIT };
             if may_defer && lookups.began.elapsed() < wait {
-                return Attempt::Deferred(lookups);
+                return Attempt::Resolving(lookups);
             }
 
             // Stub resolvers take a bare alias as a permanent failure, but the lookups may still
