@@ -128,7 +128,7 @@ impl Agent {
         parts.spawn(registrar.clone().run(file));
 
         // Load the files before serving requests, because a heartbeat for a check that a file
-        // defines would otherwise be rejected. The loader drops `loaded` when it is done.
+        // defines would otherwise be rejected. The loader drops `loaded` after its first attempt.
         let (loaded, first_load) = oneshot::channel();
         let loader = DefinitionLoader::new(self.config.clone(), registrar.clone(), metrics.clone());
         parts.spawn(loader.run(self.reload, loaded));

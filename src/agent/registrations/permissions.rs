@@ -4,8 +4,8 @@
 //! working during an outage, so there are two ways to have the right to a registration:
 //!
 //! - The client *owns* it: the registration was made with the same access token, and is not
-//!   *suspended*, which means that the servers have not rejected that access token since. This
-//!   needs no server.
+//!   suspended. This needs no server. A registration is *suspended* while the servers reject its
+//!   access token.
 //! - A server has confirmed that the client may write the registration's *scope*. That is the name
 //!   of the service, or the key `_node/NAME` for a check of the whole machine.
 //!
@@ -124,22 +124,20 @@ impl Requester {
     ) -> Result<Self, RegistrationError> {
         let call =
             Call::checked_credential(|credential| check_credential(credential, config, scopes));
-        let rights = match client.without_retries().call(call.with_access_token(token)).await {
-            Ok(credential) => LocalRights::new(credential, config),
-            Err(error) => {
-                if let Some(Cause::Rejected {
-                    code: Code::Unauthorized | Code::Forbidden,
-                    detail,
-                }) = error.cause()
-                {
-                    return Err(RegistrationError::Forbidden(
-                        detail.trim_end_matches('.').to_owned(),
-                    ));
-                }
-                return Ok(Self::unverified(token));
+        let error = match client.without_retries().call(call.with_access_token(token)).await {
+            Ok(credential) => {
+                let rights = Some(LocalRights::new(credential, config));
+                return Ok(Self { rights, ..Self::unverified(token) });
             }
+            Err(error) => error,
         };
-        Ok(Self { rights: Some(rights), ..Self::unverified(token) })
+
+        match error.cause() {
+            Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
+                Err(RegistrationError::Forbidden(detail.trim_end_matches('.').to_owned()))
+            }
+            Some(_) | None => Ok(Self::unverified(token)),
+        }
     }
 
     /// Returns whether the client may use a registration without asking a server.

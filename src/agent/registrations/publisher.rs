@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::file::SavedLease;
-use super::registration::InstanceKey;
+use super::registration::MemberKey;
 use super::table::WantedMembers;
 use crate::jitter::jittered;
 
@@ -71,7 +71,7 @@ pub(super) async fn publish(
 async fn acquire_lease(
     client: &Client,
     saved: Option<LeaseId>,
-    any_member: impl Fn() -> Option<InstanceKey>,
+    any_member: impl Fn() -> Option<MemberKey>,
 ) -> Option<Lease> {
     while let Some(id) = &saved {
         match client.resume_membership_lease(id, LEASE_TTL).await {
@@ -134,7 +134,7 @@ struct MemberPublisher<'a> {
     /// The wanted members of all access tokens.
     wanted: watch::Receiver<Arc<WantedMembers>>,
     /// The memberships that the lease restores.
-    joined: BTreeMap<InstanceKey, JoinedMember>,
+    joined: BTreeMap<MemberKey, JoinedMember>,
 }
 
 struct JoinedMember {
@@ -192,7 +192,7 @@ impl MemberPublisher<'_> {
     /// Releases the members that this access token no longer has. Returns the failures.
     async fn leave(&mut self, wanted: &WantedMembers) -> Vec<Error> {
         let is_own =
-            |key: &InstanceKey| wanted.get(key).is_some_and(|member| member.token == self.token);
+            |key: &MemberKey| wanted.get(key).is_some_and(|member| member.token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
 
         let mut errors = Vec::new();
@@ -205,7 +205,7 @@ impl MemberPublisher<'_> {
 
     async fn leave_one(
         &self,
-        key: &InstanceKey,
+        key: &MemberKey,
         joined: &JoinedMember,
         wanted: &WantedMembers,
     ) -> Result<(), Error> {
@@ -279,7 +279,7 @@ impl MemberPublisher<'_> {
 fn any_member(
     wanted: &watch::Receiver<Arc<WantedMembers>>,
     token: &AccessToken,
-) -> Option<InstanceKey> {
+) -> Option<MemberKey> {
     let wanted = wanted.borrow();
     let (key, _) = wanted.iter().find(|(_, member)| member.token == *token)?;
     Some(key.clone())
@@ -294,7 +294,7 @@ fn is_final(error: &Error) -> bool {
     matches!(error.cause(), None | Some(Cause::Rejected { .. }))
 }
 
-fn log_failure(key: Option<&InstanceKey>, error: &Error) {
+fn log_failure(key: Option<&MemberKey>, error: &Error) {
     let (group, member) = key.map(|(group, member)| (group.as_str(), member.as_str())).unzip();
     tracing::warn!(
         group,

@@ -21,7 +21,7 @@ use super::check::{CheckDefinition, CheckKind};
 use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
 use super::publisher::publish;
-use super::registration::{InstanceKey, LocalRegistration};
+use super::registration::{LocalRegistration, MemberKey};
 use super::table::{RegistrationTable, WantedMembers};
 use crate::catalog::Catalog;
 use crate::config::Config;
@@ -149,9 +149,9 @@ impl Registrar {
         metrics.provisional_registrations.set(table.provisional().count() as i64);
     }
 
-    /// Waits until the catalog shows these instances as the table wants them. Gives up if the
+    /// Waits until the catalog shows these members as the table wants them. Gives up if the
     /// catalog is not current, because an outage must not delay registrations.
-    async fn wait_listed(&self, touched: &BTreeSet<InstanceKey>) {
+    async fn wait_listed(&self, touched: &BTreeSet<MemberKey>) {
         let mut changes = self.catalog.service_changes();
         while self.catalog.read().is_current() {
             let wanted = self.lock().wanted(|key| touched.contains(key));
@@ -162,8 +162,8 @@ impl Registrar {
         }
     }
 
-    /// Returns whether the catalog is known to differ from the desired state of an instance.
-    fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
+    /// Returns whether the catalog is known to differ from the wanted state of a member.
+    fn differs(&self, key: &MemberKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
         let catalog = self.catalog.read();
         let Ok(listed) = catalog.member(group, member) else { return false };
@@ -175,11 +175,11 @@ impl Registrar {
     }
 
     /// Calls a function that may change the table, and wakes the tasks if it has. Returns the
-    /// function's result, and the instances that a change has affected.
+    /// function's result, and the members that a change has affected (`None` without a change).
     pub fn update<T>(
         &self,
         change: impl FnOnce(&mut RegistrationTable) -> T,
-    ) -> (T, Option<BTreeSet<InstanceKey>>) {
+    ) -> (T, Option<BTreeSet<MemberKey>>) {
         let mut table = self.lock();
         let result = change(&mut table);
 

@@ -31,8 +31,8 @@ const PROBE_BYTES: usize = 32 * 1024;
 /// The memory for each byte of a definition, which is parsed, published and saved.
 const TEXT_FACTOR: usize = 16;
 
-/// The group and the member of an instance. Several service ids can share them.
-pub(crate) type InstanceKey = (Group, Member);
+/// A member with its group. Several service ids can share one.
+pub(crate) type MemberKey = (Group, Member);
 
 /// A service as its client has defined it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub(crate) struct ServiceDefinition {
 
 impl ServiceDefinition {
     /// Returns the group and the member of the service. Fails if its address is not a valid member.
-    pub(super) fn key(&self) -> Result<InstanceKey, IdentError> {
+    pub(super) fn key(&self) -> Result<MemberKey, IdentError> {
         let member = match &self.host {
             Host::Ip(ip) => SocketAddr::new(*ip, self.port).to_string(),
             Host::Name(name) => format!("{name}:{}", self.port),
@@ -118,7 +118,7 @@ impl LocalRegistration {
     }
 
     /// Returns the group and the member of the service, if there is a service with a valid member.
-    pub(super) fn key(&self) -> Option<InstanceKey> {
+    pub(super) fn key(&self) -> Option<MemberKey> {
         self.service.as_ref()?.key().ok()
     }
 
@@ -202,14 +202,14 @@ pub(super) struct MemberServices {
     pub instances: Vec<Value>,
 }
 
-/// Groups services, which are given oldest first, by their member. `node_rows` are the checks of
+/// Groups services, which are given oldest first, by their member. `machine_rows` are the checks of
 /// the machine.
 pub(super) fn group_by_member<'a>(
     config: &Config,
     rows: impl Iterator<Item = &'a LocalRegistration>,
-    node_rows: &[&LocalRegistration],
-    is_selected: impl Fn(&InstanceKey) -> bool,
-) -> BTreeMap<InstanceKey, MemberServices> {
+    machine_rows: &[&LocalRegistration],
+    is_selected: impl Fn(&MemberKey) -> bool,
+) -> BTreeMap<MemberKey, MemberServices> {
     let mut members = BTreeMap::<_, MemberServices>::new();
     for row in rows {
         let (Some(service), Some(key)) = (&row.service, row.key()) else { continue };
@@ -219,7 +219,7 @@ pub(super) fn group_by_member<'a>(
 
         // The word "critical" is never published. It is longer than the other statuses, so a full
         // member would seem too large as soon as its checks failed.
-        let mut checks = summaries(row, node_rows, |check| !check.is_maintenance());
+        let mut checks = summaries(row, machine_rows, |check| !check.is_maintenance());
         for check in &mut checks {
             check.status = check.status.min(HealthStatus::Warning);
         }
@@ -234,11 +234,11 @@ pub(super) fn group_by_member<'a>(
 /// Returns the selected checks of the machine, followed by those of a service.
 pub(super) fn summaries(
     service_row: &LocalRegistration,
-    node_rows: &[&LocalRegistration],
+    machine_rows: &[&LocalRegistration],
     is_selected: impl Fn(&LocalCheck) -> bool,
 ) -> Vec<CheckSummary> {
     let mut summaries = Vec::new();
-    for row in node_rows.iter().chain([&service_row]) {
+    for row in machine_rows.iter().chain([&service_row]) {
         let is_of_node = row.service.is_none();
         for check in &row.checks {
             if is_selected(check) {

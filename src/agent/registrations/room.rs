@@ -18,7 +18,7 @@ use quorate_client::AccessToken;
 
 use super::check::{DefinitionSource, LocalCheck};
 use super::permissions::RegistrationError;
-use super::registration::{InstanceKey, LocalRegistration, group_by_member, member_meta};
+use super::registration::{LocalRegistration, MemberKey, group_by_member, member_meta};
 use crate::budget::AgentBudget;
 use crate::config::Config;
 use crate::health::HealthStatus;
@@ -129,13 +129,13 @@ impl<'a> EvictionPlan<'a> {
             },
             None => None,
         };
-        let is_affected = |key: &InstanceKey| own_key.as_ref().is_none_or(|own| own == key);
+        let is_affected = |key: &MemberKey| own_key.as_ref().is_none_or(|own| own == key);
 
         // Build those members as they would be published if all services were healthy.
         let others = self.others().map(|(_, other)| other);
         let rows = others.filter(|other| !other.is_provisional).chain([self.row]);
-        let node_rows = Vec::from_iter(rows.clone().filter(|row| row.service.is_none()));
-        for ((group, _), member) in group_by_member(self.config, rows, &node_rows, is_affected) {
+        let machine_rows = Vec::from_iter(rows.clone().filter(|row| row.service.is_none()));
+        for ((group, _), member) in group_by_member(self.config, rows, &machine_rows, is_affected) {
             member_meta(member.instances)
                 .map_err(|error| RegistrationError::TooLarge(group, error))?;
         }

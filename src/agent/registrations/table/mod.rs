@@ -30,14 +30,12 @@ use quorate_client::AccessToken;
 
 use super::check::{DefinitionSource, LocalCheck};
 use super::permissions::{RegistrationError, Requester};
-use super::registration::{
-    InstanceKey, LocalRegistration, group_by_member, member_meta, summaries,
-};
+use super::registration::{LocalRegistration, MemberKey, group_by_member, member_meta, summaries};
 use crate::catalog::{CheckSummary, Host, Instance};
 use crate::config::Config;
 
 /// The members that should be in the registry.
-pub(super) type WantedMembers = BTreeMap<InstanceKey, WantedMember>;
+pub(super) type WantedMembers = BTreeMap<MemberKey, WantedMember>;
 
 /// A member that should be in the registry.
 #[derive(Debug)]
@@ -81,8 +79,8 @@ pub(crate) struct RegistrationTable {
     rows: Vec<LocalRegistration>,
     /// The advertised address, once all services without an address of their own have it.
     applied_address: Option<Host>,
-    /// The instances that the current change affects. None if nothing has changed.
-    touched: Option<BTreeSet<InstanceKey>>,
+    /// The members that the current change affects. None if nothing has changed.
+    touched: Option<BTreeSet<MemberKey>>,
 }
 
 /// Queries.
@@ -133,16 +131,16 @@ impl RegistrationTable {
 
     /// Returns the selected members that should be in the registry. Of several healthy services
     /// with the same name, address and port, the newest one provides the access token.
-    pub(super) fn wanted(&self, is_selected: impl Fn(&InstanceKey) -> bool) -> WantedMembers {
+    pub(super) fn wanted(&self, is_selected: impl Fn(&MemberKey) -> bool) -> WantedMembers {
         // A critical check of the machine withdraws all its services.
-        let node_rows = self.node_rows();
+        let machine_rows = self.machine_rows();
         let mut wanted = WantedMembers::new();
-        if node_rows.iter().any(|row| row.is_critical()) {
+        if machine_rows.iter().any(|row| row.is_critical()) {
             return wanted;
         }
 
         let healthy = self.active().filter(|row| !row.is_critical());
-        for (key, member) in group_by_member(&self.config, healthy, &node_rows, is_selected) {
+        for (key, member) in group_by_member(&self.config, healthy, &machine_rows, is_selected) {
             match member_meta(member.instances) {
                 Ok(meta) => {
                     wanted.insert(key, WantedMember { token: member.token, meta });
@@ -158,15 +156,15 @@ impl RegistrationTable {
 
     /// Returns the instances that a critical check keeps out of the catalog.
     pub fn critical_instances(&self) -> Vec<Instance> {
-        let node_rows = self.node_rows();
-        let is_node_critical = node_rows.iter().any(|row| row.is_critical());
+        let machine_rows = self.machine_rows();
+        let is_machine_critical = machine_rows.iter().any(|row| row.is_critical());
 
         let mut instances = Vec::new();
         for row in self.authorised() {
             if let Some(service) = &row.service
-                && (is_node_critical || row.is_critical())
+                && (is_machine_critical || row.is_critical())
             {
-                let checks = summaries(row, &node_rows, |_| true);
+                let checks = summaries(row, &machine_rows, |_| true);
                 instances.extend(service.instance(&self.config, checks));
             }
         }
@@ -188,20 +186,20 @@ impl RegistrationTable {
 
     /// Returns the checks of the whole machine.
     pub fn machine_checks(&self) -> Vec<CheckSummary> {
-        let checks = self.node_rows().into_iter().flat_map(|row| &row.checks);
+        let checks = self.machine_rows().into_iter().flat_map(|row| &row.checks);
         let is_of_node = true;
         checks.map(|check| check.summary(is_of_node)).collect()
     }
 
-    fn node_rows(&self) -> Vec<&LocalRegistration> {
+    fn machine_rows(&self) -> Vec<&LocalRegistration> {
         self.authorised().filter(|row| row.service.is_none()).collect()
     }
 }
 
 /// The steps that all changes share.
 impl RegistrationTable {
-    /// Returns the instances that were affected since the last call, if anything has changed.
-    pub(super) fn take_touched(&mut self) -> Option<BTreeSet<InstanceKey>> {
+    /// Returns the members that were affected since the last call, if anything has changed.
+    pub(super) fn take_touched(&mut self) -> Option<BTreeSet<MemberKey>> {
         self.touched.take()
     }
 

@@ -203,7 +203,8 @@ impl RegistrationTable {
     /// Evicts ids from the members that no longer fit into the registry. Each id repeats the
     /// machine's address and node name, so a longer one can make a full member too large.
     fn shrink_oversized_members(&mut self) {
-        let members = group_by_member(&self.config, self.authorised(), &self.node_rows(), |_| true);
+        let members =
+            group_by_member(&self.config, self.authorised(), &self.machine_rows(), |_| true);
         for (key, member) in members {
             if member_meta(member.instances).is_ok() {
                 continue;
