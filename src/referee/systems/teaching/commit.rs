@@ -1,13 +1,27 @@
 //! Two-phase and three-phase commit. Every node is a *site* with a copy of all names, and each
-//! change is a transaction across all sites. The site that receives the request is the coordinator.
+//! change is a transaction across all sites. The site that receives the request is the
+//! *coordinator*.
 //!
-//! - **Two phases** (Gray 1978): all sites vote; if all vote yes, the coordinator commits. A site
-//!   that voted yes keeps the name locked until it hears the outcome, however long that takes.
-//! - **Three phases** (Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981): between the vote and
-//!   the commit, all sites learn that the vote was unanimous (*pre-commit*). If the coordinator
-//!   stops responding, a site can therefore take over and decide from its own state (*termination
-//!   rule*). This is correct as long as the only failures are crashes. In a network partition, both
-//!   sides decide, and their decisions may differ.
+//! ```text
+//! coordinator          each site
+//!     VoteRequest ->   locks the name, and is now uncertain
+//!     <- Yes           (a single No aborts the transaction)
+//!     Enter ->         is now pre-committed                    three phases only
+//!     <- Ack                                                   three phases only
+//!     Outcome ->       applies the change, and unlocks the name
+//! ```
+//!
+//! The protocols differ in what a site does when its coordinator stops responding:
+//!
+//! - **Two phases** (Gray 1978): the site waits. The coordinator may have committed or aborted, so
+//!   the name stays locked until the site learns the outcome, however long that takes.
+//! - **Three phases** (Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981): the site takes over as
+//!   coordinator, and decides from its own state. An uncertain site aborts, and a pre-committed
+//!   site commits. This is the *termination rule*.
+//!
+//! The termination rule is correct as long as a silent site has really crashed. In a network
+//! partition, both sides keep running. If the pre-commit has reached only one side, that side
+//! commits while the other side aborts, and their copies differ permanently.
 //!
 //! Reads are local. An unlocked copy is up to date, because nothing commits without its site's
 //! vote.
@@ -19,15 +33,17 @@ use quorate_api::NodeId;
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::systems::calls::{Change, Holder};
 
-/// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
-const COORDINATOR_WAITS: u32 = 6;
-/// Ticks without a message after which a site takes over as coordinator. This exceeds the
-/// coordinator's own timeout, and is staggered by site, so that one site goes first.
-const SITE_WAITS: u32 = 12;
-const NEXT_SITE_WAITS: u32 = 2;
-/// Ticks that a read waits for a lock.
-const READ_WAITS: u32 = 30;
+/// Ticks that a coordinator waits for all votes, or for all acknowledgements.
+const ROUND_TIMEOUT_TICKS: u32 = 6;
+/// Ticks of silence after which the first site assumes that the coordinator has crashed. This
+/// exceeds the coordinator's own timeout, so that a live coordinator decides first.
+const SILENCE_TIMEOUT_TICKS: u32 = 12;
+/// Ticks that each further site waits longer, so that one site is the first to take over.
+const STAGGER_TICKS: u32 = 2;
+/// Ticks that a read waits for a locked name.
+const READ_TIMEOUT_TICKS: u32 = 30;
 
+/// The choice between two-phase and three-phase commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phases {
     Two,
@@ -40,218 +56,182 @@ pub(super) enum Outcome {
     Abort,
 }
 
-/// State of a site that voted yes.
+/// The state of a site that has voted yes, and does not know the outcome yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
+    /// The site does not know how the other sites voted.
     Uncertain,
-    /// All sites voted yes.
+    /// The site knows that all sites voted yes.
     PreCommitted,
 }
 
 impl State {
-    /// Returns the outcome that the termination rule prescribes for this state. No site commits
-    /// until all live sites have pre-committed.
+    /// Returns the outcome that the termination rule prescribes for this state.
     fn outcome(self) -> Outcome {
         match self {
+            // No site commits until all live sites have pre-committed, so none has committed.
             State::Uncertain => Outcome::Abort,
+            // All sites voted yes, and a site that has crashed since may already have committed.
             State::PreCommitted => Outcome::Commit,
         }
     }
 }
 
-/// A protocol message. The id of the client's operation serves as the transaction id.
+/// A protocol message. The id of the client's call serves as the transaction id.
 #[derive(Clone, Debug)]
 pub(super) enum Message {
-    VoteRequest {
-        name: String,
-        found: Holder,
-        value: Holder,
-    },
+    /// The coordinator asks whether the site can make this update.
+    VoteRequest(Update),
+    /// The site has locked the name. It repeats this vote on every tick, to ask for the outcome.
     Yes,
+    /// The site cannot make the update.
     No,
-    /// Tells a site to enter a state and to acknowledge that.
+    /// The coordinator tells the site to enter a state. Only three-phase commit uses this.
     Enter(State),
+    /// The site has entered the state.
     Ack,
+    /// The transaction is decided.
     Outcome(Outcome),
 }
 
-/// A yes vote for a transaction. The name stays locked until the outcome is known.
-struct Vote {
+/// The content of a transaction: a new holder for one name.
+#[derive(Clone, Debug)]
+pub(super) struct Update {
     name: String,
-    value: Holder,
+    old_value: Holder,
+    new_value: Holder,
+}
+
+/// A site's yes vote for a transaction. The vote is also the lock on the update's name.
+struct Vote {
+    update: Update,
+    /// The site that asked for the vote.
     coordinator: NodeId,
     state: State,
-    /// Ticks since the last message from a coordinator.
+    /// Ticks that the site has waited since it last heard from a coordinator.
     silence: u32,
     /// True if the site has crashed since it voted. The others may have decided without it, so it
     /// asks for the outcome instead of applying the termination rule.
-    recovering: bool,
+    is_recovering: bool,
 }
 
-/// A coordinator's current phase, and the sites that have responded.
+/// A message that a coordinator has sent to all sites, and whose responses it collects.
 struct Round {
-    /// The name's previous holder, for the client. None if this site replaced the coordinator.
-    found: Option<Holder>,
-    /// The state that all sites have to enter, or `None` in the voting phase.
-    state: Option<State>,
-    heard: BTreeSet<NodeId>,
+    role: Role,
+    awaiting: Awaiting,
+    responded: BTreeSet<NodeId>,
+    /// Ticks since the round began.
     age: u32,
 }
 
+impl Round {
+    fn new(role: Role, awaiting: Awaiting) -> Self {
+        Self { role, awaiting, responded: BTreeSet::new(), age: 0 }
+    }
+}
+
+/// The reason why a site coordinates a transaction.
+#[derive(Clone)]
+enum Role {
+    /// The site received the request. After a commit, it returns `old_value` to the client.
+    Original { old_value: Holder },
+    /// The site took over from a silent coordinator, and has no client to respond to.
+    Successor,
+}
+
+#[derive(Clone, Copy)]
+enum Awaiting {
+    Votes,
+    /// Acknowledgements that the sites have entered this state.
+    Acks(State),
+}
+
+/// A read, which may have to wait for a locked name.
 struct Read {
     call: CallId,
     name: String,
+    /// Ticks since the request arrived.
     age: u32,
 }
 
-/// A site, and the coordinator of the transactions that its clients ask for.
+/// A site, which also coordinates the transactions of its own clients.
+///
+/// - At most one vote exists for each name, so two transactions never change a name concurrently.
+/// - A vote is removed only when its outcome is logged, and a crash keeps both. A site that has
+///   voted yes can therefore always commit.
+/// - A logged outcome never changes.
 pub(super) struct Site {
     me: NodeId,
+    /// All sites, including this one.
     nodes: Vec<NodeId>,
     phases: Phases,
-    // On disk.
+
+    // State that survives a crash.
+    /// The committed owner of each registered name.
     names: BTreeMap<String, String>,
     votes: BTreeMap<CallId, Vote>,
     log: BTreeMap<CallId, Outcome>,
-    // In memory.
+
+    // State that a crash discards.
+    /// The current round of each transaction that this site coordinates.
     rounds: BTreeMap<CallId, Round>,
-    reads: Vec<Read>,
-}
-
-impl Site {
-    pub fn new(me: NodeId, nodes: &[NodeId], phases: Phases) -> Self {
-        let names = BTreeMap::new();
-        let votes = BTreeMap::new();
-        let log = BTreeMap::new();
-        let rounds = BTreeMap::new();
-        Self { me, nodes: nodes.to_vec(), phases, names, votes, log, rounds, reads: Vec::new() }
-    }
-
-    /// Returns the transaction that locks a name.
-    fn lock(&self, name: &str) -> Option<CallId> {
-        self.votes.iter().find(|(_, vote)| vote.name == name).map(|(call, _)| *call)
-    }
-
-    /// Votes yes if the name is unlocked, and has the same holder here as at the coordinator.
-    fn vote(
-        &mut self,
-        from: NodeId,
-        call: CallId,
-        name: String,
-        found: &Holder,
-        value: Holder,
-    ) -> Message {
-        let unlocked = self.lock(&name).is_none_or(|by| by == call);
-        if !unlocked || self.names.get(&name) != found.as_ref() || self.log.contains_key(&call) {
-            return Message::No;
-        }
-        let vote = Vote {
-            name,
-            value,
-            coordinator: from,
-            state: State::Uncertain,
-            silence: 0,
-            recovering: false,
-        };
-        self.votes.entry(call).or_insert(vote);
-        Message::Yes
-    }
-
-    /// Begins a phase: asks all sites to vote, or to enter a state.
-    fn begin(
-        &mut self,
-        call: CallId,
-        found: Option<Holder>,
-        state: Option<State>,
-        ask: &Message,
-        out: &mut Outbox<Message>,
-    ) {
-        out.send_all(&self.nodes, call, ask);
-        self.rounds.insert(call, Round { found, state, heard: BTreeSet::new(), age: 0 });
-    }
-
-    /// Counts a vote or an acknowledgement. When all sites have sent theirs, the phase ends.
-    fn count(&mut self, from: NodeId, call: CallId, voted: bool, out: &mut Outbox<Message>) {
-        let Some(round) = self.rounds.get_mut(&call).filter(|round| round.state.is_none() == voted)
-        else {
-            return;
-        };
-        round.heard.insert(from);
-        if round.heard.len() < self.nodes.len() {
-            return;
-        }
-        if self.phases == Phases::Three && voted {
-            let found = round.found.take();
-            let state = State::PreCommitted;
-            self.begin(call, found, Some(state), &Message::Enter(state), out);
-        } else {
-            let outcome = round.state.map_or(Outcome::Commit, State::outcome);
-            out.send_all(&self.nodes, call, &Message::Outcome(outcome));
-        }
-    }
-
-    /// Logs an outcome and applies it. A site never changes an outcome that it has logged.
-    fn finish(&mut self, call: CallId, outcome: Outcome, out: &mut Outbox<Message>) {
-        if self.log.contains_key(&call) {
-            return;
-        }
-        let vote = self.votes.remove(&call);
-        if let (Outcome::Commit, Some(Vote { name, value, .. })) = (outcome, vote) {
-            match value {
-                Some(owner) => self.names.insert(name, owner),
-                None => self.names.remove(&name),
-            };
-        }
-        self.log.insert(call, outcome);
-        if let Some(found) = self.rounds.remove(&call).and_then(|round| round.found) {
-            let aborted =
-                || ClientResponse::NotDone("aborted: not every site voted yes".to_owned());
-            out.respond(
-                call,
-                if outcome == Outcome::Commit { ClientResponse::Done(found) } else { aborted() },
-            );
-        }
-        for read in std::mem::take(&mut self.reads) {
-            self.read(read, out);
-        }
-    }
-
-    fn read(&mut self, read: Read, out: &mut Outbox<Message>) {
-        match self.lock(&read.name) {
-            None => {
-                out.respond(read.call, ClientResponse::Done(self.names.get(&read.name).cloned()))
-            }
-            Some(_) if read.age < READ_WAITS => self.reads.push(read),
-            Some(_) => out.respond(read.call, ClientResponse::Locked),
-        }
-    }
-
-    /// Handles a transaction whose coordinator has timed out.
-    fn on_silence(&mut self, call: CallId, out: &mut Outbox<Message>) {
-        let Some(vote) = self.votes.get(&call) else { return };
-        match self.phases {
-            // Only the coordinator may decide. If it crashed before deciding, it aborts on
-            // recovery.
-            Phases::Two if vote.recovering && vote.coordinator == self.me => {
-                out.send_all(&self.nodes, call, &Message::Outcome(Outcome::Abort));
-            }
-            // This site may crash too, so it first moves all sites to its own state. Its successor
-            // would then make the same decision.
-            Phases::Three if !vote.recovering => {
-                let state = vote.state;
-                self.begin(call, None, Some(state), &Message::Enter(state), out);
-            }
-            Phases::Two | Phases::Three => {}
-        }
-    }
+    waiting_reads: Vec<Read>,
 }
 
 impl Protocol for Site {
     type Message = Message;
 
+    fn request(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
+        if change == Change::Whereis {
+            self.try_read(Read { call, name: name.to_owned(), age: 0 }, out);
+        } else {
+            self.begin_transaction(call, name, change, out);
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
+        match message {
+            Message::VoteRequest(update) => {
+                let vote = self.on_vote_request(from, call, update);
+                out.send(from, call, vote);
+            }
+            Message::Yes => self.on_yes(from, call, out),
+            Message::No => self.on_no(call, out),
+            Message::Enter(state) => self.on_enter(from, call, state, out),
+            Message::Ack => self.on_ack(from, call, out),
+            Message::Outcome(outcome) => self.on_outcome(call, outcome, out),
+        }
+    }
+
+    fn tick(&mut self, out: &mut Outbox<Message>) {
+        self.tick_rounds(out);
+        self.tick_votes(out);
+
+        for mut read in std::mem::take(&mut self.waiting_reads) {
+            read.age += 1;
+            self.try_read(read, out);
+        }
+    }
+
+    fn crash(&mut self) {
+        self.rounds.clear();
+        self.waiting_reads.clear();
+        for vote in self.votes.values_mut() {
+            vote.is_recovering = true;
+        }
+    }
+
+    fn names(&self) -> BTreeMap<String, String> {
+        self.names.clone()
+    }
+
+    fn id(&self) -> NodeId {
+        self.me
+    }
+
     fn message_name(message: &Message) -> &'static str {
         match message {
-            Message::VoteRequest { .. } => "vote request",
+            Message::VoteRequest(_) => "vote request",
             Message::Yes | Message::No => "vote",
             Message::Enter(State::PreCommitted) => "pre-commit",
             Message::Enter(State::Uncertain) => "pre-abort",
@@ -260,89 +240,258 @@ impl Protocol for Site {
             Message::Outcome(Outcome::Abort) => "abort",
         }
     }
+}
 
-    fn id(&self) -> NodeId {
-        self.me
+// The handlers follow in the order in which a transaction passes through them, and the timeouts
+// come last.
+impl Site {
+    pub fn new(me: NodeId, nodes: &[NodeId], phases: Phases) -> Self {
+        Self {
+            me,
+            nodes: nodes.to_vec(),
+            phases,
+            names: BTreeMap::new(),
+            votes: BTreeMap::new(),
+            log: BTreeMap::new(),
+            rounds: BTreeMap::new(),
+            waiting_reads: Vec::new(),
+        }
     }
 
-    fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
-        let found = self.names.get(name).cloned();
-        let value = change.apply(&found);
-        if change == Change::Whereis {
-            self.read(Read { call, name: name.to_owned(), age: 0 }, out);
-        } else if self.lock(name).is_some() {
+    /// Asks all sites to vote on a change (coordinator).
+    fn begin_transaction(
+        &mut self,
+        call: CallId,
+        name: &str,
+        change: Change,
+        out: &mut Outbox<Message>,
+    ) {
+        if self.locked_by(name).is_some() {
             out.respond(call, ClientResponse::Locked);
-        } else if value == found {
-            out.respond(call, ClientResponse::Done(found));
-        } else {
-            let request =
-                Message::VoteRequest { name: name.to_owned(), found: found.clone(), value };
-            self.begin(call, Some(found), None, &request, out);
+            return;
+        }
+
+        // A change without an effect, such as registering a name that is taken, is only a read.
+        let old_value = self.names.get(name).cloned();
+        let new_value = change.apply(&old_value);
+        if new_value == old_value {
+            out.respond(call, ClientResponse::Done(old_value));
+            return;
+        }
+
+        let update = Update { name: name.to_owned(), old_value: old_value.clone(), new_value };
+        out.send_all(&self.nodes, call, &Message::VoteRequest(update));
+        self.rounds.insert(call, Round::new(Role::Original { old_value }, Awaiting::Votes));
+    }
+
+    /// Returns this site's vote, and locks the name if the vote is yes (site).
+    fn on_vote_request(&mut self, from: NodeId, call: CallId, update: Update) -> Message {
+        // A delayed request must not lock the name again after the transaction has ended.
+        if self.log.contains_key(&call) {
+            return Message::No;
+        }
+
+        // Another transaction is changing the name, or has changed it since the coordinator looked.
+        let is_locked = self.locked_by(&update.name).is_some_and(|locker| locker != call);
+        let has_changed = self.names.get(&update.name) != update.old_value.as_ref();
+        if is_locked || has_changed {
+            return Message::No;
+        }
+
+        // A duplicate of the request must not reset the state of an existing vote.
+        self.votes.entry(call).or_insert(Vote {
+            update,
+            coordinator: from,
+            state: State::Uncertain,
+            silence: 0,
+            is_recovering: false,
+        });
+        Message::Yes
+    }
+
+    /// Counts a yes vote, and moves on once the vote is unanimous (coordinator).
+    fn on_yes(&mut self, from: NodeId, call: CallId, out: &mut Outbox<Message>) {
+        // The voter has missed the outcome. Any site that knows the outcome can pass it on.
+        if let Some(outcome) = self.log.get(&call) {
+            out.send(from, call, Message::Outcome(*outcome));
+            return;
+        }
+
+        let Some(round) = self.rounds.get_mut(&call) else { return };
+        let Awaiting::Votes = round.awaiting else { return };
+        round.responded.insert(from);
+        if round.responded.len() < self.nodes.len() {
+            return;
+        }
+
+        match self.phases {
+            Phases::Two => self.decide(call, Outcome::Commit, out),
+            Phases::Three => {
+                let role = round.role.clone();
+                self.move_sites_to(State::PreCommitted, call, role, out);
+            }
         }
     }
 
-    fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
-        match message {
-            Message::VoteRequest { name, found, value } => {
-                out.send(from, call, self.vote(from, call, name, &found, value));
+    /// Aborts the transaction, because a commit needs every site (coordinator).
+    fn on_no(&self, call: CallId, out: &mut Outbox<Message>) {
+        if self.rounds.contains_key(&call) {
+            self.decide(call, Outcome::Abort, out);
+        }
+    }
+
+    /// Begins the extra round of three-phase commit (coordinator).
+    fn move_sites_to(&mut self, state: State, call: CallId, role: Role, out: &mut Outbox<Message>) {
+        debug_assert_eq!(self.phases, Phases::Three, "two-phase commit has no extra round");
+        out.send_all(&self.nodes, call, &Message::Enter(state));
+        self.rounds.insert(call, Round::new(role, Awaiting::Acks(state)));
+    }
+
+    /// Enters the coordinator's state, unless the transaction has already ended here (site).
+    fn on_enter(&mut self, from: NodeId, call: CallId, state: State, out: &mut Outbox<Message>) {
+        let Some(vote) = self.votes.get_mut(&call) else { return };
+        vote.state = state;
+        vote.silence = 0;
+        out.send(from, call, Message::Ack);
+    }
+
+    /// Counts an acknowledgement, and decides once all sites are in the same state (coordinator).
+    fn on_ack(&mut self, from: NodeId, call: CallId, out: &mut Outbox<Message>) {
+        let Some(round) = self.rounds.get_mut(&call) else { return };
+        let Awaiting::Acks(state) = round.awaiting else { return };
+        round.responded.insert(from);
+        if round.responded.len() < self.nodes.len() {
+            return;
+        }
+
+        self.decide(call, state.outcome(), out);
+    }
+
+    /// Sends the outcome to all sites (coordinator). The coordinator receives its own message
+    /// within this step, so it logs the outcome before any other site can learn it.
+    fn decide(&self, call: CallId, outcome: Outcome, out: &mut Outbox<Message>) {
+        out.send_all(&self.nodes, call, &Message::Outcome(outcome));
+    }
+
+    /// Logs an outcome, applies it, and unlocks the name (site).
+    fn on_outcome(&mut self, call: CallId, outcome: Outcome, out: &mut Outbox<Message>) {
+        // The first outcome stands, even if the other side of a partition has decided differently.
+        if self.log.contains_key(&call) {
+            return;
+        }
+        self.log.insert(call, outcome);
+
+        let vote = self.votes.remove(&call);
+        if outcome == Outcome::Commit {
+            debug_assert!(vote.is_some(), "transaction {call} commits without this site's vote");
+            if let Some(Vote { update, .. }) = vote {
+                match update.new_value {
+                    Some(owner) => self.names.insert(update.name, owner),
+                    None => self.names.remove(&update.name),
+                };
             }
-            Message::Yes => match self.log.get(&call) {
-                // A site that does not know the outcome repeats its vote.
-                Some(outcome) => out.send(from, call, Message::Outcome(*outcome)),
-                None => self.count(from, call, true, out),
-            },
-            Message::No if self.rounds.contains_key(&call) => {
-                out.send_all(&self.nodes, call, &Message::Outcome(Outcome::Abort));
-            }
-            Message::No => {}
-            Message::Enter(state) => {
-                if let Some(vote) = self.votes.get_mut(&call) {
-                    vote.state = state;
-                    vote.silence = 0;
-                    out.send(from, call, Message::Ack);
+        }
+
+        // If this site received the request, the client is waiting here.
+        if let Some(round) = self.rounds.remove(&call)
+            && let Role::Original { old_value } = round.role
+        {
+            let response = match outcome {
+                Outcome::Commit => ClientResponse::Done(old_value),
+                Outcome::Abort => {
+                    ClientResponse::NotDone("aborted: not every site voted yes".to_owned())
                 }
-            }
-            Message::Ack => self.count(from, call, false, out),
-            Message::Outcome(outcome) => self.finish(call, outcome, out),
+            };
+            out.respond(call, response);
+        }
+
+        for read in std::mem::take(&mut self.waiting_reads) {
+            self.try_read(read, out);
         }
     }
 
-    fn tick(&mut self, out: &mut Outbox<Message>) {
-        for (call, round) in &mut self.rounds {
+    /// Responds to a read from the local copy. The read has to wait while the name is locked,
+    /// because the transaction may already have committed at another site.
+    fn try_read(&mut self, read: Read, out: &mut Outbox<Message>) {
+        if self.locked_by(&read.name).is_none() {
+            let holder = self.names.get(&read.name).cloned();
+            out.respond(read.call, ClientResponse::Done(holder));
+        } else if read.age < READ_TIMEOUT_TICKS {
+            self.waiting_reads.push(read);
+        } else {
+            out.respond(read.call, ClientResponse::Locked);
+        }
+    }
+
+    /// Returns the transaction that has locked a name.
+    fn locked_by(&self, name: &str) -> Option<CallId> {
+        let (call, _) = self.votes.iter().find(|(_, vote)| vote.update.name == name)?;
+        Some(*call)
+    }
+
+    /// Decides the transactions in which some site has not responded in time (coordinator).
+    fn tick_rounds(&mut self, out: &mut Outbox<Message>) {
+        for round in self.rounds.values_mut() {
             round.age += 1;
-            if round.age >= COORDINATOR_WAITS {
+        }
+
+        for (call, round) in &self.rounds {
+            if round.age < ROUND_TIMEOUT_TICKS {
+                continue;
+            }
+            let outcome = match round.awaiting {
+                // The missing vote may be a no.
+                Awaiting::Votes => Outcome::Abort,
                 // A site that did not acknowledge is assumed to have crashed. It asks for the
                 // outcome when it recovers.
-                let outcome = round.state.map_or(Outcome::Abort, State::outcome);
-                out.send_all(&self.nodes, *call, &Message::Outcome(outcome));
-            }
+                Awaiting::Acks(state) => state.outcome(),
+            };
+            self.decide(*call, outcome, out);
         }
-        let place = self.nodes.iter().position(|node| *node == self.me).unwrap_or(0) as u32;
-        let mut silent = Vec::new();
-        for (call, vote) in
-            self.votes.iter_mut().filter(|(call, _)| !self.rounds.contains_key(call))
-        {
+    }
+
+    /// Asks for the outcome of each open vote, and notices coordinators that are silent (site).
+    fn tick_votes(&mut self, out: &mut Outbox<Message>) {
+        let rank = self.nodes.iter().position(|node| *node == self.me).unwrap_or(0) as u32;
+        let timeout = SILENCE_TIMEOUT_TICKS + rank * STAGGER_TICKS;
+
+        let mut timed_out = Vec::new();
+        for (call, vote) in &mut self.votes {
+            // A coordinator does not wait for itself.
+            if self.rounds.contains_key(call) {
+                continue;
+            }
             vote.silence += 1;
             out.send_all(&self.nodes, *call, &Message::Yes);
-            if vote.silence >= SITE_WAITS + place * NEXT_SITE_WAITS {
-                silent.push(*call);
+            if vote.silence >= timeout {
+                timed_out.push(*call);
             }
         }
-        for call in silent {
-            self.on_silence(call, out);
-        }
-        for read in std::mem::take(&mut self.reads) {
-            self.read(Read { age: read.age + 1, ..read }, out);
+
+        for call in timed_out {
+            self.on_silent_coordinator(call, out);
         }
     }
 
-    fn crash(&mut self) {
-        self.rounds.clear();
-        self.reads.clear();
-        self.votes.values_mut().for_each(|vote| vote.recovering = true);
-    }
+    /// Ends a transaction without its coordinator, if the protocol allows that (site).
+    fn on_silent_coordinator(&mut self, call: CallId, out: &mut Outbox<Message>) {
+        let Some(vote) = self.votes.get(&call) else { return };
+        match self.phases {
+            // Only the coordinator may decide, so all other sites block. If this site is the
+            // coordinator, it crashed before it logged an outcome, and nobody can have committed.
+            Phases::Two => {
+                if vote.is_recovering && vote.coordinator == self.me {
+                    self.decide(call, Outcome::Abort, out);
+                }
+            }
 
-    fn names(&self) -> BTreeMap<String, String> {
-        self.names.clone()
+            // This site takes over. It may crash too, so it first moves all sites to its own state.
+            // Its successor would then make the same decision.
+            Phases::Three => {
+                if !vote.is_recovering {
+                    self.move_sites_to(vote.state, call, Role::Successor, out);
+                }
+            }
+        }
     }
 }

@@ -1,5 +1,7 @@
-//! CASPaxos with bugs that real implementations have had. A wrapper injects them, so that the
-//! protocol's own file contains only the correct algorithm. Only test builds compile this module.
+//! CASPaxos with bugs that real implementations have had, to test that the referee detects them.
+//!
+//! A wrapper injects the bugs, so that the protocol's own file contains only the correct algorithm.
+//! Only test builds compile this module.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +23,11 @@ pub(in crate::systems) const FORGETS_FREE: Model = Model {
 /// The bugs to inject.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Bugs {
-    /// Accepting does not raise the promised ballot (scylladb/scylladb#6139).
+    /// Accepting does not raise the promised ballot (scylladb/scylladb#6139). If the acceptor
+    /// missed the prepare, a delayed lower ballot can then replace the accepted value.
     pub low_promise: bool,
-    /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
+    /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4). The ballots
+    /// are forgotten too, so an older holder at another acceptor looks like the latest value.
     pub forget_free: bool,
 }
 
@@ -52,13 +56,16 @@ impl Protocol for BuggyCasPaxos {
         let Message::Accept { name, ballot, value } = message.clone() else {
             return self.core.receive(from, call, message, out);
         };
-        let promised = self.core.registers.entry(name.clone()).or_default().promised;
+
+        // The correct acceptor handles the message first, and the bugs then undo part of its work.
+        let old_promise = self.core.registers.entry(name.clone()).or_default().promised;
         self.core.receive(from, call, message, out);
 
         if self.bugs.low_promise {
-            self.core.registers.entry(name.clone()).or_default().promised = promised;
+            self.core.registers.entry(name.clone()).or_default().promised = old_promise;
         }
-        let was_accepted = ballot >= promised;
+
+        let was_accepted = ballot >= old_promise;
         if self.bugs.forget_free && was_accepted && value.is_none() {
             self.core.registers.remove(&name);
         }
@@ -72,8 +79,8 @@ impl Protocol for BuggyCasPaxos {
         self.core.id()
     }
 
-    fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
-        self.core.call(call, name, change, out);
+    fn request(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Message>) {
+        self.core.request(call, name, change, out);
     }
 
     fn tick(&mut self, out: &mut Outbox<Message>) {

@@ -2,9 +2,11 @@
 //! tested with the same faults as real systems. They support only names, run in this process, and
 //! need nothing installed.
 //!
-//! - [`protocol`]: the interface that the core of each protocol implements
-//! - [`caspaxos`], [`commit`] (two and three phases): the cores, without network or clock
-//! - [`cluster`]: runs the cores as tasks, and decides where a partition interrupts them
+//! - [`protocol`]: the interface of a *core*, which is one node's logic without network or clock
+//! - [`caspaxos`], [`commit`] (two and three phases): the cores
+//! - [`cluster`]: runs the cores as tasks
+//! - [`network`]: carries their messages, and decides where a partition interrupts them
+//! - `simulation`: tests the cores under random schedules
 //! - `injected_bugs`: CASPaxos with injected bugs, in test builds only
 
 mod caspaxos;
@@ -12,6 +14,7 @@ mod cluster;
 mod commit;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub(super) mod injected_bugs;
+mod network;
 mod protocol;
 #[cfg(test)]
 mod simulation;
@@ -25,6 +28,7 @@ use self::commit::{Phases, Site};
 use crate::shared::faults::actions::ActionName;
 use crate::shared::system::{Capabilities, Guarantees, Running, System, unsupported_by_default};
 
+/// The protocol that the nodes of a model run.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     CasPaxos,
@@ -37,6 +41,7 @@ enum Kind {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Model {
     pub name: &'static str,
+    /// A description for the report.
     about: &'static str,
     kind: Kind,
 }
@@ -69,7 +74,8 @@ impl System for Model {
     /// All models claim linearizability, but the commit protocols claim no progress during a
     /// partition.
     fn guarantees(&self) -> Guarantees {
-        Guarantees { majority: !matches!(self.kind, Kind::Commit(_)), ..Guarantees::LINEARIZABLE }
+        let needs_all_nodes = matches!(self.kind, Kind::Commit(_));
+        Guarantees { majority: !needs_all_nodes, ..Guarantees::LINEARIZABLE }
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -80,20 +86,19 @@ impl System for Model {
         unsupported_by_default(action)
     }
 
-    async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
-        let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
-        let all = nodes.iter();
-        Ok(match self.kind {
-            #[cfg(any(test, feature = "injected-bugs"))]
-            Kind::BuggyCasPaxos(bugs) => bugs.start(self.about, &nodes).await,
+    async fn start(&self, node_count: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
+        let nodes: Vec<NodeId> = (1..=node_count as NodeId).collect();
+        match self.kind {
             Kind::CasPaxos => {
-                let cores = all.map(|me| CasPaxos::new(*me, &nodes)).collect();
-                Box::new(Cluster::start(self.about, cores).await)
+                let cores = nodes.iter().map(|me| CasPaxos::new(*me, &nodes)).collect();
+                Ok(Box::new(Cluster::start(self.about, cores).await))
             }
             Kind::Commit(phases) => {
-                let cores = all.map(|me| Site::new(*me, &nodes, phases)).collect();
-                Box::new(Cluster::start(self.about, cores).await)
+                let cores = nodes.iter().map(|me| Site::new(*me, &nodes, phases)).collect();
+                Ok(Box::new(Cluster::start(self.about, cores).await))
             }
-        })
+            #[cfg(any(test, feature = "injected-bugs"))]
+            Kind::BuggyCasPaxos(bugs) => Ok(bugs.start(self.about, &nodes).await),
+        }
     }
 }
