@@ -1,5 +1,10 @@
-//! Maps Maelstrom's `broadcast` workload to groups. Each join broadcasts a new number, and members
-//! never leave.
+//! The client for Maelstrom's `broadcast` workload, in which every node must eventually learn each
+//! number (a *message*) that a client has given to any node.
+//!
+//! The referee checks groups, so this client presents the messages as members that never leave. A
+//! member's name is [`MESSAGE_PREFIX`] followed by a number, and joining broadcasts that number.
+//! The nodes keep a single set of numbers and know nothing about groups, so the clients remember
+//! the group of each number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -21,24 +26,22 @@ use crate::systems::lock;
 /// The group for messages that a node returns although no client has sent them.
 const NEVER_SENT: &str = "never-sent";
 
-/// The group of each message that was sent.
+/// The group of each message that was sent, shared by all clients.
 pub type SentMessages = Arc<Mutex<BTreeMap<u64, String>>>;
 
-/// Returns the request that gives each node its neighbours in a square grid, Maelstrom's default.
-pub fn topology(nodes: &[NodeId]) -> Value {
-    let width = (nodes.len() as f64).sqrt().ceil() as u64;
-    let neighbours = |node: NodeId| {
-        let distance =
-            |(a, b): (u64, u64)| (a / width).abs_diff(b / width) + (a % width).abs_diff(b % width);
-        nodes
-            .iter()
-            .filter(|other| distance((node - 1, *other - 1)) == 1)
-            .map(|other| node_name(*other))
-            .collect()
-    };
-    let grid: BTreeMap<String, Vec<String>> =
-        nodes.iter().map(|node| (node_name(*node), neighbours(*node))).collect();
-    json!({"type": "topology", "topology": grid})
+/// The response to `read`.
+#[derive(Deserialize)]
+struct ReadOk {
+    // The field must be present, but may be null, because Go writes an empty list as null.
+    // Maelstrom reads the list as a set, so duplicates are allowed.
+    #[serde(deserialize_with = "Option::deserialize")]
+    messages: Option<BTreeSet<u64>>,
+}
+
+/// A message, presented as a member of a group.
+struct Membership {
+    group: String,
+    member: String,
 }
 
 pub struct BroadcastClient {
@@ -46,71 +49,96 @@ pub struct BroadcastClient {
     pub sent: SentMessages,
 }
 
+#[async_trait]
+impl SystemClient for BroadcastClient {
+    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
+        completion(operation, self.perform(operation.clone(), deadline).await)
+    }
+}
+
 impl BroadcastClient {
+    /// Performs an operation, and returns it with its result.
+    async fn perform(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
+        match &mut operation {
+            Operation::Join { group, member, result, .. } => {
+                *result = Some(self.join(group, member, deadline).await?);
+            }
+            Operation::Members { group, result } => {
+                let mut memberships = self.read(deadline).await?;
+                memberships.retain(|membership| membership.group == *group);
+                let members = memberships.into_iter().map(|membership| membership.member);
+                *result = Some(members_result(members));
+            }
+            _ => return Err(CallError::unsupported("broadcast has only joins and lists")),
+        }
+        Ok(operation)
+    }
+
+    /// Broadcasts the number in a member's name.
+    async fn join(&self, group: &str, member: &str, deadline: Instant) -> CallResult<JoinResult> {
+        let Some(number) = message_number(member) else {
+            return Err(CallError::unsupported(format!("{member} is not a message")));
+        };
+
+        // Another client may read the number before this request has returned.
+        lock(&self.sent).insert(number, group.to_owned());
+        let request = json!({"type": "broadcast", "message": number});
+        self.client.request::<IgnoredAny>(request, deadline).await?;
+
+        Ok(JoinResult { token: member.to_owned(), new: true, no_lease: false, revision: None })
+    }
+
     /// Returns the members of all groups that the node shows.
     pub async fn groups(
         &self,
         deadline: Instant,
     ) -> CallResult<BTreeMap<String, BTreeSet<String>>> {
-        let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
-        for (group, member) in self.read(deadline).await? {
+        let mut groups = BTreeMap::<String, BTreeSet<String>>::new();
+        for Membership { group, member } in self.read(deadline).await? {
             groups.entry(group).or_default().insert(member);
         }
         Ok(groups)
     }
 
-    async fn read(&self, deadline: Instant) -> CallResult<Vec<(String, String)>> {
-        #[derive(Deserialize)]
-        struct ReadOk {
-            // Go writes an empty list as null.
-            #[serde(deserialize_with = "Option::deserialize")]
-            // Maelstrom reads the list as a set, so duplicates are allowed.
-            messages: Option<BTreeSet<u64>>,
-        }
+    /// Reads all messages that the node has.
+    async fn read(&self, deadline: Instant) -> CallResult<Vec<Membership>> {
         let ReadOk { messages } = self.client.request(json!({"type": "read"}), deadline).await?;
-        let sent = lock(&self.sent);
-        let joined = |number: u64| {
-            let group = sent.get(&number).map_or(NEVER_SENT, String::as_str);
-            (group.to_owned(), format!("{MESSAGE_PREFIX}{number}"))
-        };
-        Ok(messages.into_iter().flatten().map(joined).collect())
-    }
 
-    async fn respond(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
-        match &mut operation {
-            Operation::Join { group, member, result, .. } => {
-                let number = member
-                    .strip_prefix(MESSAGE_PREFIX)
-                    .and_then(|number| number.parse::<u64>().ok());
-                let number = number
-                    .ok_or_else(|| CallError::unsupported(format!("{member} is not a message")))?;
-                lock(&self.sent).insert(number, group.clone());
-                self.client
-                    .request::<IgnoredAny>(
-                        json!({"type": "broadcast", "message": number}),
-                        deadline,
-                    )
-                    .await?;
-                let token = member.clone();
-                *result = Some(JoinResult { token, new: true, no_lease: false, revision: None });
-            }
-            Operation::Members { group, result } => {
-                let all = self.read(deadline).await?.into_iter();
-                *result = Some(members_result(
-                    all.filter(|(of, _)| of == group).map(|(_, member)| member),
-                ));
-            }
-            _ => {
-                return Err(CallError::unsupported("broadcast has only joins and lists"));
-            }
+        let sent = lock(&self.sent);
+        let mut memberships = Vec::new();
+        for number in messages.unwrap_or_default() {
+            let group = sent.get(&number).map_or(NEVER_SENT, String::as_str).to_owned();
+            memberships.push(Membership { group, member: format!("{MESSAGE_PREFIX}{number}") });
         }
-        Ok(operation)
+        Ok(memberships)
     }
 }
 
-#[async_trait]
-impl SystemClient for BroadcastClient {
-    async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
-        completion(operation, self.respond(operation.clone(), deadline).await)
+fn message_number(member: &str) -> Option<u64> {
+    member.strip_prefix(MESSAGE_PREFIX)?.parse().ok()
+}
+
+/// Returns the request that gives each node its neighbours in a square grid, Maelstrom's default.
+/// Among these five nodes, the neighbours of `n1` are `n0`, `n2` and `n4`:
+///
+/// ```text
+/// n0  n1  n2
+/// n3  n4
+/// ```
+pub fn topology(nodes: &[NodeId]) -> Value {
+    let width = (nodes.len() as f64).sqrt().ceil() as u64;
+
+    let mut grid = BTreeMap::new();
+    for &node in nodes {
+        let neighbours = nodes.iter().copied().filter(|other| are_adjacent(node, *other, width));
+        grid.insert(node_name(node), neighbours.map(node_name).collect::<Vec<_>>());
     }
+    json!({"type": "topology", "topology": grid})
+}
+
+/// Returns whether two nodes are next to each other in a grid that is filled row by row.
+fn are_adjacent(one: NodeId, other: NodeId, width: u64) -> bool {
+    let row = |node: NodeId| (node - 1) / width;
+    let column = |node: NodeId| (node - 1) % width;
+    row(one).abs_diff(row(other)) + column(one).abs_diff(column(other)) == 1
 }

@@ -1,13 +1,23 @@
-//! Nodes that were written for Maelstrom (`jepsen-io/maelstrom`). They communicate only through
-//! standard input and output, so network faults do not need root.
+//! Tests nodes that were written for Maelstrom (`jepsen-io/maelstrom`), Jepsen's workbench for
+//! learning distributed systems.
 //!
-//! - [`router`]: the network between the nodes, and its [`trace`] of their messages
+//! Such a node is a program that reads JSON messages from its standard input, and prints its own to
+//! its standard output. The referee starts the user's command once for each node, and carries all
+//! messages itself, so network faults do not need root. [`Maelstrom`] describes the system before a
+//! run, and [`MaelstromCluster`] is the running system.
+//!
 //! - [`lin_kv`], [`broadcast`]: the clients for two of Maelstrom's workloads
+//! - [`router`]: the network between the nodes
+//! - [`service`]: the key-value store that nodes may use
+//! - [`traffic`]: a guess of the leader
+//! - [`trace`]: the file of all messages between nodes
 
 mod broadcast;
 mod lin_kv;
 mod router;
+mod service;
 mod trace;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +37,7 @@ use super::environment::{TestEnvironment, create_dir};
 use super::lock;
 use super::messages::SETUP_TIMEOUT;
 use super::process::{ChildSpawner, shell_word};
-use super::program::{Program, first_breakdown};
+use super::program::{OutputLine, Program, first_breakdown};
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::ActionName;
 use crate::shared::faults::active::BrokenLinks;
@@ -44,20 +54,24 @@ const RATE: u32 = 20;
 /// Long enough for a deposed leader to respond after a short partition has healed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Raft nodes of Maelstrom's tutorial campaign after 2 to 4 s. This allows for one split vote.
-const ELECTION: Duration = Duration::from_secs(9);
+const ELECTION_TIME: Duration = Duration::from_secs(9);
 /// The same time that Maelstrom waits before its final reads.
-const CONVERGENCE: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIME: Duration = Duration::from_secs(10);
+/// The time in which a new `lin-kv` cluster has to acknowledge its first write.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The report warns about a node that has printed nothing for this long at the end of a run.
-const SILENCE: Duration = Duration::from_secs(5);
+const SILENCE_WARNING: Duration = Duration::from_secs(5);
 /// The placeholder in a command by which a node declares that it can be killed and restarted.
-const DATA: &str = "{data}";
+const DATA_PLACEHOLDER: &str = "{data}";
 const NO_DATA: &str =
     "its command has no {data}, the placeholder for a directory that survives a kill";
 
+/// The problem that the nodes solve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaelstromWorkload {
+    /// Linearizable registers, usually implemented with Raft.
     LinKv,
+    /// A growing set of numbers, which must eventually reach every node.
     Broadcast,
 }
 
@@ -65,6 +79,7 @@ pub enum MaelstromWorkload {
 pub struct Maelstrom {
     pub name: String,
     pub workload: MaelstromWorkload,
+    /// The shell command that runs one node.
     pub command: String,
     pub environment: TestEnvironment,
 }
@@ -94,43 +109,52 @@ impl System for Maelstrom {
     fn pace(&self) -> Pace {
         let pace = Pace { rate: Some(RATE), timeout: Some(REQUEST_TIMEOUT), ..Pace::default() };
         match self.workload {
-            MaelstromWorkload::LinKv => {
-                Pace { election: Some(ELECTION), clients_per_node: Some(LIN_KV_CLIENTS), ..pace }
-            }
-            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE), ..pace },
+            MaelstromWorkload::LinKv => Pace {
+                election: Some(ELECTION_TIME),
+                clients_per_node: Some(LIN_KV_CLIENTS),
+                ..pace
+            },
+            MaelstromWorkload::Broadcast => Pace { convergence: Some(CONVERGENCE_TIME), ..pace },
         }
     }
 
     fn default_faults(&self) -> Option<FaultChoice> {
         match self.workload {
             MaelstromWorkload::LinKv => Some(FaultChoice::Stress),
-            MaelstromWorkload::Broadcast => {
-                let with_kills = FaultKinds(vec![FaultKind::Halves, FaultKind::Kill]);
-                self.command.contains(DATA).then_some(FaultChoice::Turns(with_kills))
+            MaelstromWorkload::Broadcast if self.command.contains(DATA_PLACEHOLDER) => {
+                Some(FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves, FaultKind::Kill])))
             }
+            MaelstromWorkload::Broadcast => None,
         }
     }
 
     fn rules_out(&self, action: ActionName, _has_namespaces: bool) -> Option<String> {
-        cannot(&self.command, action)
+        unsupported_reason(&self.command, action)
     }
 
-    async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
+    async fn start(&self, node_count: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
         create_dir(&self.environment.dir)?;
-        let programs = (1..=nodes as NodeId).map(|node| Ok((node, Arc::new(self.program(node)?))));
         let trace = MessageTrace::create(&self.environment.dir);
+        let mut programs = BTreeMap::new();
+        for node in 1..=node_count as NodeId {
+            programs.insert(node, Arc::new(self.program(node)?));
+        }
         let cluster = MaelstromCluster {
             workload: self.workload,
             command: self.command.clone(),
-            router: Arc::new(LineRouter::new(programs.collect::<anyhow::Result<_>>()?, trace)),
+            router: Arc::new(LineRouter::new(programs, trace)),
             sent: Arc::default(),
             spawner: ChildSpawner::new()?,
         };
+
+        // If a node crashes, report the crash instead of waiting for a timeout.
         let started = tokio::select! {
             started = cluster.start() => started,
             error = cluster.breakdown() => Err(error),
         };
+
         // The messages are saved after a failure too, because they show why no leader was elected.
+        // Dropping the cluster then flushes them, and kills the nodes.
         lock(&cluster.router.trace).start_clock();
         started?;
         Ok(Box::new(cluster))
@@ -143,27 +167,32 @@ impl Maelstrom {
     fn program(&self, node: NodeId) -> anyhow::Result<Program> {
         let name = node_name(node);
         let data = std::path::absolute(self.environment.dir.join(&name))?;
-        if self.command.contains(DATA) {
+        if self.command.contains(DATA_PLACEHOLDER) {
             create_dir(&data)?;
         }
-        let command = self.command.replace(DATA, &shell_word(&data.to_string_lossy()));
+
+        let command = self.command.replace(DATA_PLACEHOLDER, &shell_word(&data.to_string_lossy()));
         let log = self.environment.dir.join(format!("{name}.log"));
         Ok(Program::new(format!("node {name}"), &command, log, Signal::KILL))
     }
 }
 
-fn cannot(command: &str, action: ActionName) -> Option<String> {
+/// Returns why a fault action cannot be applied to the nodes of a command, or `None` if it can.
+fn unsupported_reason(command: &str, action: ActionName) -> Option<String> {
     match action {
         ActionName::Partition
         | ActionName::Lose
         | ActionName::Delay
         | ActionName::DropResponses
         | ActionName::Pause => None,
-        ActionName::Kill => (!command.contains(DATA)).then(|| NO_DATA.to_owned()),
+        // A node without a directory would forget its state, and be blamed for the loss.
+        ActionName::Kill if !command.contains(DATA_PLACEHOLDER) => Some(NO_DATA.to_owned()),
+        ActionName::Kill => None,
         _ => Some(NOT_DONE.to_owned()),
     }
 }
 
+/// The running nodes. Dropping the cluster kills them.
 struct MaelstromCluster {
     workload: MaelstromWorkload,
     command: String,
@@ -173,38 +202,40 @@ struct MaelstromCluster {
 }
 
 impl MaelstromCluster {
-    fn kv_client(&self, node: NodeId) -> KvClient {
-        KvClient(self.router.client(node))
-    }
-
-    fn broadcast_client(&self, node: NodeId) -> BroadcastClient {
-        BroadcastClient { client: self.router.client(node), sent: self.sent.clone() }
-    }
-
-    /// Starts the nodes, and waits until they serve.
+    /// Starts the nodes, and waits until they serve requests.
     async fn start(&self) -> anyhow::Result<()> {
-        try_join_all(self.nodes().into_iter().map(|node| self.start_node(node, SETUP_TIMEOUT)))
-            .await?;
+        let nodes = self.nodes();
+
+        // As in Maelstrom, `init` must be the first message that a node receives.
+        try_join_all(nodes.iter().map(|node| self.start_node(*node, SETUP_TIMEOUT))).await?;
         self.router.open_links();
-        try_join_all(self.nodes().into_iter().map(|node| self.send_topology(node))).await?;
+
+        try_join_all(nodes.iter().map(|node| self.send_topology(*node))).await?;
+
+        // One writable node is enough, because followers need not forward requests.
         if self.workload == MaelstromWorkload::LinKv {
-            // One node is enough, because followers need not forward requests.
-            select_ok(
-                self.nodes().into_iter().map(|node| Box::pin(self.wait_until_writable(node))),
-            )
-            .await?;
+            let writes = nodes.iter().map(|node| Box::pin(self.wait_until_writable(*node)));
+            select_ok(writes).await?;
         }
         Ok(())
     }
 
-    async fn start_node(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
+    /// Starts a node's program, and waits until it has responded to `init`.
+    async fn start_node(&self, node: NodeId, timeout: Duration) -> anyhow::Result<()> {
+        // The router owns the program, which owns this handler, so a strong reference would leak.
         let router = Arc::downgrade(&self.router);
-        let route = move |line| router.upgrade().map_or((), |router| router.route(node, line));
-        self.router.nodes[&node].start(&self.spawner, |_| {}, Some(Box::new(route)))?;
+        let route_line = move |line: OutputLine| {
+            if let Some(router) = router.upgrade() {
+                router.route(node, line);
+            }
+        };
+        self.router.nodes[&node].start(&self.spawner, |_| {}, Some(Box::new(route_line)))?;
+
         let names = self.nodes().into_iter().map(node_name).collect();
-        self.router.setup_client(node).init(names, limit).await
+        self.router.setup_client(node).init(names, timeout).await
     }
 
+    /// Sends a `broadcast` node its neighbours. The `lin-kv` workload has no topology.
     async fn send_topology(&self, node: NodeId) -> anyhow::Result<()> {
         match self.workload {
             MaelstromWorkload::Broadcast => {
@@ -216,21 +247,46 @@ impl MaelstromCluster {
     }
 
     async fn wait_until_writable(&self, node: NodeId) -> anyhow::Result<()> {
-        self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(
-            |reason| {
-                let advice = "A lin-kv node has to support write, read and cas. For a broadcast \
-                    node, use maelstrom-broadcast:COMMAND";
-                self.router.nodes[&node]
-                    .error(format!("no node acknowledges a write ({reason}). {advice}"))
-            },
-        )
+        let deadline = Instant::now() + START_TIMEOUT;
+        let Err(reason) = self.kv_client(node).wait_until_writable(deadline).await else {
+            return Ok(());
+        };
+
+        let advice = "A lin-kv node has to support write, read and cas. For a broadcast node, use \
+            maelstrom-broadcast:COMMAND";
+        let program = &self.router.nodes[&node];
+        Err(program.error(format!("no node acknowledges a write ({reason}). {advice}")))
+    }
+
+    fn kv_client(&self, node: NodeId) -> KvClient {
+        KvClient { client: self.router.workload_client(node) }
+    }
+
+    fn broadcast_client(&self, node: NodeId) -> BroadcastClient {
+        BroadcastClient { client: self.router.workload_client(node), sent: self.sent.clone() }
+    }
+
+    /// Returns a warning for each node that has stopped printing, and so has probably hung.
+    fn silence_warnings(&self) -> Vec<Fact> {
+        let mut warnings = Vec::new();
+        for (node, program) in &self.router.nodes {
+            let silence = self.router.silence(*node);
+            if silence >= SILENCE_WARNING {
+                let reason =
+                    format!("it has been silent for the last {} s of the run", silence.as_secs());
+                warnings.push(Fact::of(FactKind::Warning, program.error(reason).to_string()));
+            }
+        }
+        warnings
     }
 }
 
 impl Drop for MaelstromCluster {
     fn drop(&mut self) {
-        // Aborted tasks hold the programs for a moment longer.
-        self.router.nodes.values().for_each(|program| drop(program.kill()));
+        // Aborted tasks may keep the router alive a little longer, so do not wait for its drop.
+        for program in self.router.nodes.values() {
+            let _ = program.kill();
+        }
         let _ = lock(&self.router.trace).flush();
     }
 }
@@ -262,6 +318,7 @@ impl Running for MaelstromCluster {
             Fact::of(FactKind::MaelstromNames, "n0 is node 1 in the history and the schedule"),
             Fact::new("its links are cut", "by the referee, which routes all messages"),
         ];
+
         match self.workload {
             MaelstromWorkload::Broadcast => {
                 facts.push(Fact::of(FactKind::About, "a node for Maelstrom's broadcast"))
@@ -274,18 +331,13 @@ impl Running for MaelstromCluster {
                 ),
             ]),
         }
-        facts.push(match lock(&self.router.trace).flush() {
-            Ok(saved) => Fact::new("messages between nodes", saved),
-            Err(error) => Fact::of(FactKind::Warning, error),
-        });
-        for (node, program) in &self.router.nodes {
-            let silence = self.router.silence(*node);
-            if silence >= SILENCE {
-                let error =
-                    format!("it has been silent for the last {} s of the run", silence.as_secs());
-                facts.push(Fact::of(FactKind::Warning, program.error(error).to_string()));
-            }
+
+        match lock(&self.router.trace).flush() {
+            Ok(saved) => facts.push(Fact::new("messages between nodes", saved)),
+            Err(error) => facts.push(Fact::of(FactKind::Warning, error)),
         }
+
+        facts.extend(self.silence_warnings());
         facts
     }
 
@@ -294,7 +346,7 @@ impl Running for MaelstromCluster {
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
-        cannot(&self.command, action)
+        unsupported_reason(&self.command, action)
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
@@ -303,13 +355,14 @@ impl Running for MaelstromCluster {
     }
 
     async fn reached(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<Reach> {
-        Ok(Reach { fully: self.router.reached(node), ..Reach::default() })
+        Ok(Reach { fully: self.router.reachable_peers(node), ..Reach::default() })
     }
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
-        let program = self.router.nodes[&node].clone();
         // The kill must not hide a crash that has just happened.
+        let program = self.router.nodes[&node].clone();
         program.check()?;
+
         self.router.disconnect(node);
         tokio::task::spawn_blocking(move || program.kill()).await?
     }
@@ -329,6 +382,7 @@ impl Running for MaelstromCluster {
         self.router.nodes[&node].process().resume()
     }
 
+    /// Returns the messages that a node has. Only the `broadcast` workload has views.
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
         let groups = self.broadcast_client(node).groups(deadline).await?;
         Ok(View { node, names: BTreeMap::new(), groups, leader: None })
