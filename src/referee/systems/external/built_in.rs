@@ -1,4 +1,6 @@
-//! The files of `examples/systems`, built into the program. Each `NAME.toml` is a system.
+//! The files of `examples/systems`, built into the program, so that `--systems etcd` works without
+//! a copy of the repository. Each `NAME.toml` is a system, and the other files are the adapters and
+//! scripts that its commands run.
 //!
 //! `files` is a symbolic link to that directory, so that the package of this crate contains it.
 
@@ -9,6 +11,7 @@ use anyhow::Context;
 
 use crate::systems::environment::create_dir;
 
+/// Pairs each file name with the text of that file.
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
         &[$(($name, include_str!(concat!("files/", $name)))),*]
@@ -35,7 +38,7 @@ const FILES: &[(&str, &str)] = files![
     "python-with.sh",
 ];
 
-/// Returns the name and the file of each system.
+/// Returns the name of each system, with the text of its TOML file.
 pub fn systems() -> impl Iterator<Item = (&'static str, &'static str)> {
     FILES.iter().filter_map(|(file, text)| Some((file.strip_suffix(".toml")?, *text)))
 }
@@ -43,6 +46,9 @@ pub fn systems() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// Writes all files into a directory.
 pub fn unpack(dir: &Path) -> anyhow::Result<()> {
     create_dir(dir)?;
-    let written = FILES.iter().try_for_each(|(file, text)| fs::write(dir.join(file), text));
-    written.with_context(|| format!("cannot write to {}", dir.display()))
+    for (file, text) in FILES {
+        fs::write(dir.join(file), text)
+            .with_context(|| format!("cannot write to {}", dir.display()))?;
+    }
+    Ok(())
 }

@@ -1,4 +1,7 @@
-//! The directory `{data}` of a node, and the disk below it.
+//! The directory in which a node's server keeps its data (the placeholder `{data}`).
+//!
+//! Usually this is a plain directory. If the run has power failures or full disks, the directory is
+//! on a disk image of its own, so that these faults hit only one node.
 
 use std::fs;
 use std::io;
@@ -15,6 +18,7 @@ const DISK_BYTES: u64 = 4 << 30;
 
 /// The data of one node, which is removed when this is dropped.
 pub struct NodeStorage {
+    /// The mount point of the disk. Without a disk, it equals `data_dir`.
     root: PathBuf,
     pub data_dir: PathBuf,
     /// None if the node has no server, or if no fault of the run needs a disk.
@@ -24,11 +28,14 @@ pub struct NodeStorage {
 
 impl NodeStorage {
     pub fn new(root: PathBuf, has_disk: bool) -> anyhow::Result<Self> {
-        let disk = has_disk
-            .then(|| NodeDisk::with_size(&root, FileSystem::Ext4, DISK_BYTES))
-            .transpose()?;
-        // The root of a file system is not empty, which programs such as `initdb` reject.
-        let data_dir = if has_disk { root.join("data") } else { root.clone() };
+        let mut disk = None;
+        let mut data_dir = root.clone();
+        if has_disk {
+            disk = Some(NodeDisk::with_size(&root, FileSystem::Ext4, DISK_BYTES)?);
+            // The root of a file system is not empty, which programs such as `initdb` reject.
+            data_dir.push("data");
+        }
+
         create_dir(&data_dir)?;
         Ok(Self { root, data_dir, disk, last_damage: Mutex::default() })
     }
@@ -38,7 +45,8 @@ impl NodeStorage {
         &self,
         work: impl FnOnce(&NodeDisk) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        self.disk.as_ref().map_or(Ok(()), |disk| tokio::task::block_in_place(|| work(disk)))
+        let Some(disk) = &self.disk else { return Ok(()) };
+        tokio::task::block_in_place(|| work(disk))
     }
 
     /// Damages one file, and returns a description of the damage.
@@ -49,15 +57,16 @@ impl NodeStorage {
         Ok(description)
     }
 
-    /// Undoes the last damage if that is still safe.
+    /// Restores the file that was damaged last, unless the server has changed the file since.
     pub fn undo_damage(&self) -> io::Result<()> {
-        let damage = lock(&self.last_damage).take();
-        damage.map_or(Ok(()), |damage| tokio::task::block_in_place(|| damage.undo()))
+        let Some(damage) = lock(&self.last_damage).take() else { return Ok(()) };
+        tokio::task::block_in_place(|| damage.undo())
     }
 }
 
 impl Drop for NodeStorage {
     fn drop(&mut self) {
+        // Dropping the disk unmounts it, which must happen before its mount point is removed.
         self.disk = None;
         let _ = fs::remove_dir_all(&self.root);
     }
