@@ -97,3 +97,127 @@ async fn echo(run: &RunContext, node: NodeId) -> EchoOutcome {
     }
     EchoOutcome::Missed
 }
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::plan::fault_plan::FaultPlan;
+    use crate::run::workload::contest::Contest;
+    use crate::run::workload::context::Settings;
+    use crate::run::workload::generator::Generator;
+    use crate::shared::faults::active::BrokenLinks;
+    use crate::shared::finished::{Bounds, FinishedRun};
+    use crate::shared::history::{Conflict, HISTORY_FORMAT, Header, View};
+    use crate::shared::system::{Capabilities, Guarantees, Reach, Running, SystemClient};
+
+    #[tokio::test]
+    async fn a_stall_names_the_hung_adapter_as_a_possible_cause() {
+        let run = run_with_hung_adapter();
+        let mut monitor = AdapterMonitor::default();
+        tokio::select! {
+            never = monitor.watch(&run) => never,
+            () = wait_for_doubt(&run) => {}
+        }
+
+        let doubts: Vec<String> = run.doubts().iter().cloned().collect();
+        let expected = "an adapter did not respond to \"echo\" within 500 ms, which counts as a \
+            stall of the machine. Lower --rate, and check that the adapter handles requests \
+            concurrently";
+        assert_eq!(doubts, [expected]);
+
+        let events = run.recorder.take();
+        assert!(events.iter().any(|event| matches!(event.operation, Operation::Stall { .. })));
+
+        // The report knows from the monitor's fact that the system has adapters.
+        assert_eq!(finished_run(monitor.latency()).what_stalls(), "the machine or an adapter");
+        assert_eq!(finished_run(None).what_stalls(), "the machine");
+    }
+
+    async fn wait_for_doubt(run: &RunContext) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while run.doubts().is_empty() {
+            assert!(Instant::now() < deadline, "the monitor did not notice the hung adapter");
+            sleep(PERIOD).await;
+        }
+    }
+
+    fn run_with_hung_adapter() -> RunContext {
+        let plan =
+            FaultPlan { seed: 1, nodes: 2, length_ms: 0, faults: Vec::new(), deployment: None };
+        let generator = Generator::new(plan.seed, Capabilities::NAMES);
+        let contest = Contest::new(HungAdapter.nodes(), Capabilities::NAMES, &[]);
+        RunContext::new(Box::new(HungAdapter), Settings::default(), generator, contest, &plan)
+    }
+
+    fn finished_run(fact: Option<Fact>) -> FinishedRun {
+        FinishedRun {
+            header: Header {
+                format: HISTORY_FORMAT,
+                version: String::new(),
+                system: String::new(),
+                seed: 1,
+                nodes: HungAdapter.nodes(),
+                regions: Default::default(),
+                schedule: String::new(),
+                concurrency: 1,
+            },
+            guarantees: Guarantees::LINEARIZABLE,
+            capabilities: Capabilities::NAMES,
+            decides: true,
+            events: Vec::new(),
+            required: Vec::new(),
+            bounds: Bounds::default(),
+            facts: Vec::from_iter(fact),
+        }
+    }
+
+    /// A system in which the adapter of node 1 responds, and the adapter of node 2 never does.
+    struct HungAdapter;
+
+    #[async_trait]
+    impl Running for HungAdapter {
+        fn nodes(&self) -> Vec<NodeId> {
+            vec![1, 2]
+        }
+
+        async fn echo(&self, node: NodeId) -> Option<Duration> {
+            if node == 1 { Some(Duration::from_millis(1)) } else { std::future::pending().await }
+        }
+
+        // The monitor calls none of the remaining methods.
+
+        fn client(&self, _: NodeId) -> Box<dyn SystemClient> {
+            unreachable!()
+        }
+        async fn set_links(&self, _: &BrokenLinks) -> anyhow::Result<()> {
+            unreachable!()
+        }
+        async fn reached(&self, _: NodeId, _: Instant) -> anyhow::Result<Reach> {
+            unreachable!()
+        }
+        async fn kill(&self, _: NodeId) -> anyhow::Result<()> {
+            unreachable!()
+        }
+        async fn restart(&self, _: NodeId, _: Duration) -> anyhow::Result<()> {
+            unreachable!()
+        }
+        async fn pause(&self, _: NodeId) -> anyhow::Result<()> {
+            unreachable!()
+        }
+        async fn resume(&self, _: NodeId) -> anyhow::Result<()> {
+            unreachable!()
+        }
+        async fn view(&self, _: NodeId, _: Instant) -> anyhow::Result<View> {
+            unreachable!()
+        }
+        async fn conflicts(&self, _: NodeId, _: Instant) -> anyhow::Result<Option<Vec<Conflict>>> {
+            unreachable!()
+        }
+        async fn stop(self: Box<Self>) -> anyhow::Result<()> {
+            unreachable!()
+        }
+    }
+}
