@@ -162,8 +162,15 @@ impl RunningApplications {
             let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
             let found = caller.call(Call::query(self.mode, &query), &options).await?.value;
             let last = host.status.borrow().clone();
+            let has_last = matches!(&found, QueryResult::Entry(entry) if entry.meta == last);
+
+            // Only `ap` repairs metadata. In `cp`, a write that had timed out may have overtaken
+            // the last one, and the application has to write again (protocol H11).
+            if !has_last && self.mode == Mode::Cp {
+                host.status.send_replace(last.clone());
+            }
             ensure!(
-                matches!(&found, QueryResult::Entry(entry) if entry.meta == last),
+                has_last,
                 "a member has last written {last:?}, but the registry has {found:?} (protocol H11)"
             );
         }
