@@ -21,11 +21,11 @@ mod linux {
 
     use super::super::signals::SignalSet;
 
-    /// The timer repeats at this period, in case the guard is stopped just after it has fired.
+    /// The timer repeats at this period, in case the guard is suspended just after it has fired.
     const REPEAT_PERIOD: Duration = Duration::from_millis(20);
 
     /// An alarm that waits for any signal. An order raises SIGIO, a child raises SIGCHLD, and the
-    /// timer raises SIGCONT, which also wakes a guard that was stopped. The guard blocks all
+    /// timer raises SIGCONT, which also wakes a guard that was suspended. The guard blocks all
     /// signals, so a signal that arrives between two waits stays pending and is not missed.
     pub struct Alarm {
         timer: libc::timer_t,

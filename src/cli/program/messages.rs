@@ -10,7 +10,8 @@
 //! ```
 
 use std::ffi::{OsString, c_int};
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -80,4 +81,48 @@ impl ProgramEnd {
 pub fn send(mut socket: impl Write, message: &impl Serialize) -> io::Result<()> {
     let line = serde_json::to_string(message)? + "\n";
     socket.write_all(line.as_bytes())
+}
+
+/// The guard's reading side of the socket.
+pub struct OrderReader<'s> {
+    reader: BufReader<&'s UnixStream>,
+    /// The bytes of a line that has not been received completely.
+    partial_line: Vec<u8>,
+}
+
+/// The result of [`OrderReader::poll`].
+pub enum OrderPoll {
+    Received(Order),
+    /// No complete order has arrived yet.
+    Empty,
+    /// `quorate` has exited, or has dropped its handle to the command.
+    Closed,
+}
+
+impl<'s> OrderReader<'s> {
+    pub fn new(socket: &'s UnixStream) -> Self {
+        Self { reader: BufReader::new(socket), partial_line: Vec::new() }
+    }
+
+    /// Waits for the first message. The socket must still be blocking.
+    pub fn read_setup(&mut self) -> io::Result<Setup> {
+        let mut line = String::new();
+        self.reader.read_line(&mut line)?;
+        Ok(serde_json::from_str(&line)?)
+    }
+
+    /// Takes the next order, if one has arrived. The socket must be non-blocking.
+    pub fn poll(&mut self) -> OrderPoll {
+        let read = self.reader.read_until(b'\n', &mut self.partial_line);
+        if read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+            return OrderPoll::Empty;
+        }
+
+        // A closed socket leaves an empty or incomplete line.
+        let line = std::mem::take(&mut self.partial_line);
+        match serde_json::from_slice(&line) {
+            Ok(order) => OrderPoll::Received(order),
+            Err(_) => OrderPoll::Closed,
+        }
+    }
 }

@@ -15,6 +15,8 @@
 //! - this file: the part that runs in the `quorate` process
 //! - [`messages`]: the protocol between `quorate` and the guard
 //! - [`guard`], [`alarm`]: the process that stops the command at the deadline, and its timer
+//! - [`launch`]: forks and executes the command
+//! - [`job_control`]: forwards signals to the command, and mirrors Ctrl-Z
 //! - [`descendants`]: finds, reaps and kills processes
 //! - [`relay`]: receives the signals for the command
 //! - [`probe`]: the process that detects whether the command has already received a signal
@@ -28,6 +30,8 @@ mod alarm;
 mod descendants;
 mod descriptors;
 mod guard;
+mod job_control;
+mod launch;
 mod messages;
 mod probe;
 mod relay;
@@ -71,7 +75,7 @@ pub struct LockTerms {
 pub struct ChildProgram {
     /// The reading side of the socket to the guard.
     reports: Lines<BufReader<UnixStream>>,
-    /// The writing side of the same socket. It is non-blocking, because the guard may be stopped.
+    /// The writing side of the same socket. It is non-blocking, since the guard may be suspended.
     orders: std::os::unix::net::UnixStream,
     children: relay::Children,
     /// The terminal, if this process was in its foreground at the start.

@@ -19,7 +19,7 @@ use super::signals::{self, SignalSet};
 pub const NAME: &str = "signal-probe";
 /// The time to wait for a sender that signals processes one at a time, as systemd does.
 const SENDER_TIME: Duration = Duration::from_millis(20);
-/// A probe that does not respond within this time is assumed to be stopped.
+/// A probe that does not respond within this time is assumed to be suspended.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time for which the probe remembers a signal. An old signal must not pass for a new one.
 const MEMORY: Duration = Duration::from_secs(1);

@@ -142,7 +142,7 @@ fn relay_signals(
 }
 
 /// Returns whether a later signal has undone this one. A Ctrl-Z that is forwarded only after `fg`
-/// would stop the command again.
+/// would suspend the command again.
 fn is_cancelled(number: c_int) -> bool {
     let pending = SignalSet::pending();
     match number {

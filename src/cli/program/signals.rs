@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 const NUMBERS: RangeInclusive<c_int> = 1..=128;
 /// A shell reports death by signal N as this number plus N.
 const SIGNAL_EXIT_BASE: c_int = 128;
-/// The signals that stop a process, unless it handles them.
+/// The signals that suspend a process, unless it handles them.
 pub const STOPS: [c_int; 3] = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
 
 static WAS_SIGPIPE_IGNORED: AtomicBool = AtomicBool::new(false);
@@ -181,7 +181,7 @@ pub fn send_to_group(group: libc::pid_t, number: c_int) {
     send(-group, number);
 }
 
-/// Lets a signal have its default effect on this process. If the signal stops the process, this
+/// Lets a signal have its default effect on this process. If the signal suspends the process, this
 /// function returns after the process has been resumed.
 pub fn raise(number: c_int) {
     set_action(number, SignalAction::Default);

@@ -41,7 +41,7 @@ impl JobTerminal {
 
 /// Takes the guard out of the group of `quorate`. Returns the terminal if the command may have it.
 ///
-/// The terminal stops a process group only if one of its members has a parent elsewhere in the
+/// The terminal suspends a process group only if one of its members has a parent elsewhere in the
 /// session. The guard therefore stays in the session if a shell can resume the job, and leaves the
 /// session otherwise.
 pub fn leave_group(wants_terminal: bool) -> io::Result<Option<JobTerminal>> {
