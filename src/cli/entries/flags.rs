@@ -129,17 +129,17 @@ impl HiddenArg {
 
 // The paging flags of a list that can also be filtered by prefix.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct PageArgs {
+pub(crate) struct PrefixPageArgs {
     /// List only items with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
     #[command(flatten)]
-    part: PartArgs,
+    page: PageArgs,
 }
 
 // The paging flags of any list.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct PartArgs {
+pub(crate) struct PageArgs {
     /// List only items after this one, to get the next page
     #[arg(long)]
     pub after: Option<String>,
@@ -151,14 +151,14 @@ pub(crate) struct PartArgs {
 /// The page limit that stands for the whole list. See [`run_query`].
 const NO_LIMIT: usize = usize::MAX;
 
-impl From<PageArgs> for Page {
-    fn from(args: PageArgs) -> Self {
-        Self { prefix: args.prefix, ..args.part.into() }
+impl From<PrefixPageArgs> for Page {
+    fn from(args: PrefixPageArgs) -> Self {
+        Self { prefix: args.prefix, ..args.page.into() }
     }
 }
 
-impl From<PartArgs> for Page {
-    fn from(args: PartArgs) -> Self {
+impl From<PageArgs> for Page {
+    fn from(args: PageArgs) -> Self {
         Self { prefix: String::new(), after: args.after, limit: args.limit.unwrap_or(NO_LIMIT) }
     }
 }

@@ -1,91 +1,35 @@
 //! `register` and `join` without `--meta`, which preserve the entry's current metadata.
 //!
 //! Over HTTP, every write replaces the metadata. These commands therefore write nothing if the
-//! entry is already as requested. Otherwise they copy its metadata into the write. Where the API
-//! allows it, the write's condition is *tightened* to a compare-and-set, so that a concurrent
-//! update of the metadata is not overwritten. If the compare-and-set fails, the rejection contains
-//! the new entry, and the write is tried again.
+//! entry is already as requested, and otherwise copy its metadata into the write.
 //!
-//! For example, `register db --owner a --token 7` finds that `a` owns `db` with fencing token 7, at
-//! revision 12 and with the metadata `{"port":1}`. The command then writes `{"port":1}` on the
-//! condition that the entry is still at revision 12.
+//! The metadata may change between the read and the write. Where the API allows it, the user's
+//! condition is therefore *tightened* to a compare-and-set. For example, `register db --owner a
+//! --token 7` finds that `a` owns `db` with fencing token 7, at revision 12 and with the metadata
+//! `{"port":1}`. The command writes `{"port":1}` on the condition that the entry is still at
+//! revision 12. If it is not, the rejection contains the new entry, and the command tries again.
 
 use std::time::Instant;
 
-use quorate_api::{Action, Condition, Entry, Outcome, Query, QueryResult, Rejection, Reply};
+use quorate_api::{Action, Condition, Entry, Outcome, Owner, Query, QueryResult, Rejection, Reply};
 use quorate_client::{Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
 pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
     let deadline = Instant::now() + client.options().timeout;
+    let mut writer = Writer { client, action, deadline, unknown_outcome: None };
 
-    let mut current = None;
-    if let Some(query) = lookup(action) {
-        let Reply { value, revision, provenance } =
-            client.query(&query).await.map_err(not_applied)?;
-        if let QueryResult::Entry(entry) = value {
-            if let Some(value) = outcome_without_write(client, action, &entry) {
-                return Ok(Reply { value, revision, provenance });
-            }
-            current = Some(entry);
-        }
-    }
+    let Some(query) = lookup(action) else {
+        return writer.write(None).await;
+    };
+    let Reply { value, revision, provenance } = client.query(&query).await.map_err(not_applied)?;
+    let QueryResult::Entry(current) = value else {
+        return writer.write(None).await;
+    };
 
-    write_with_retries(client, action, current, deadline).await
-}
-
-/// Writes the action with the metadata of `current`, the entry as it was last seen. Tries again
-/// until the deadline whenever the entry turns out to have changed.
-async fn write_with_retries(
-    client: &Client,
-    action: &Action,
-    mut current: Option<Entry>,
-    deadline: Instant,
-) -> Result<Reply<Outcome>, Error> {
-    // The error of an attempt that may have been applied. It outranks later errors and the
-    // deadline, because the user must not conclude that nothing was written.
-    let mut unknown = None;
-
-    loop {
-        let attempt = with_meta_of(action, current.as_ref());
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        let reply = match client.with_timeout(time_left).execute(&attempt).await {
-            Ok(reply) => reply,
-            // The client does not retry a conditional write. If the user's original request is
-            // idempotent, it is retried here, once.
-            Err(error @ Error::Unknown(_))
-                if action.retry_is_safe() && unknown.is_none() && Instant::now() < deadline =>
-            {
-                unknown = Some(error);
-                continue;
-            }
-            Err(error) => return Err(unknown.unwrap_or(error)),
-        };
-
-        // The reply is final, unless a condition has failed that the user did not ask for.
-        let was_tightened = condition_of(&attempt) != condition_of(action);
-        if !was_tightened {
-            return Ok(reply);
-        }
-        current = match &reply.value {
-            Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
-            Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
-            _ => return Ok(reply),
-        };
-
-        // The entry in the rejection may make another attempt unnecessary.
-        if let Some(entry) = &current
-            && let Some(value) = outcome_without_write(client, action, entry)
-        {
-            return Ok(Reply { value, ..reply });
-        }
-
-        if Instant::now() >= deadline {
-            return match unknown {
-                Some(error) => Err(error),
-                None => Ok(reply),
-            };
-        }
+    match outcome_without_write(client, action, &current) {
+        Some(outcome) => Ok(Reply { value: outcome, revision, provenance }),
+        None => writer.write(Some(current)).await,
     }
 }
 
@@ -116,55 +60,142 @@ fn outcome_without_write(client: &Client, action: &Action, current: &Entry) -> O
     let has_same_lease = action.lease_bound_to() == current.lease.as_ref();
     let is_as_requested = match action {
         Action::Register { owner, condition: Condition::Free, .. } => {
-            if !has_same_lease || owner.as_str() != current.holder_text() {
-                return Some(Outcome::Rejected(Rejection::NameTaken { current: current.clone() }));
-            }
-            true
+            has_same_lease && is_owned_by(current, owner)
         }
         Action::Join { .. } => has_same_lease,
-        _ => false,
+        _ => return None,
     };
 
     // Only a write waits for the acknowledgements that `--w` asks for.
-    if !is_as_requested || client.options().acks.is_some() {
-        return None;
+    if is_as_requested && client.options().acks.is_none() {
+        return Some(Outcome::Held { entry: current.clone() });
     }
-    Some(Outcome::Held { entry: current.clone() })
+
+    // A server would reject the registration, because it asks for a free name.
+    if !is_as_requested && matches!(action, Action::Register { .. }) {
+        return Some(Outcome::Rejected(Rejection::NameTaken { current: current.clone() }));
+    }
+    None
 }
 
-/// Returns the action with the holder's current metadata, and with a tightened condition where
-/// possible. A join and a takeover cannot have such a condition.
-fn with_meta_of(action: &Action, current: Option<&Entry>) -> Action {
-    let mut action = action.clone();
-    match (&mut action, current) {
-        // `Free` would also succeed if this owner had the name, and would erase its metadata.
-        (Action::Register { condition: condition @ Condition::Free, .. }, None) => {
-            *condition = Condition::Absent
-        }
+/// The state of a write that may take several attempts.
+struct Writer<'a> {
+    client: &'a Client,
+    /// The action as the user has requested it.
+    action: &'a Action,
+    deadline: Instant,
+    /// The error of an attempt that may have been applied. It is reported in place of a later error
+    /// or of the timeout, because the user must not conclude that nothing was written.
+    unknown_outcome: Option<Error>,
+}
 
-        // Only the same owner keeps the metadata.
-        (Action::Register { owner, meta, condition, .. }, Some(current))
-            if owner.as_str() == current.holder_text() =>
-        {
-            *meta = current.meta.clone();
+impl Writer<'_> {
+    /// Writes the action with the metadata of `current`, the entry as it was last seen. Tries again
+    /// until the deadline whenever the entry turns out to have changed.
+    async fn write(&mut self, mut current: Option<Entry>) -> Result<Reply<Outcome>, Error> {
+        loop {
+            let attempt = Attempt::new(self.action, current.as_ref());
+            let reply = self.send(&attempt.action).await?;
 
-            // If the entry meets the user's condition, it still does as long as it is unchanged.
-            let can_be_tightened = matches!(condition, Condition::Free | Condition::Present)
-                || *condition == Condition::Token(current.token);
-            if can_be_tightened {
-                *condition = Condition::Unchanged(current.revision.clone());
+            // The reply is final, unless a condition has failed that the user did not ask for.
+            if !attempt.is_tightened {
+                return Ok(reply);
+            }
+            current = match &reply.value {
+                Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
+                Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
+                _ => return Ok(reply),
+            };
+
+            // The entry in the rejection may make another attempt unnecessary.
+            if let Some(entry) = &current
+                && let Some(outcome) = outcome_without_write(self.client, self.action, entry)
+            {
+                return Ok(Reply { value: outcome, ..reply });
+            }
+
+            if Instant::now() >= self.deadline {
+                return match self.unknown_outcome.take() {
+                    Some(error) => Err(error),
+                    None => Ok(reply),
+                };
             }
         }
-
-        (Action::Join { meta, .. }, Some(current)) => *meta = current.meta.clone(),
-        _ => {}
     }
-    action
+
+    /// Sends one attempt. The client library does not retry a compare-and-set whose outcome is
+    /// unknown. If the user's own action is idempotent, the first such attempt is retried here.
+    async fn send(&mut self, attempt: &Action) -> Result<Reply<Outcome>, Error> {
+        loop {
+            let time_left = self.deadline.saturating_duration_since(Instant::now());
+            let error = match self.client.with_timeout(time_left).execute(attempt).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            if let Some(earlier) = self.unknown_outcome.take() {
+                return Err(earlier);
+            }
+
+            let can_retry = matches!(error, Error::Unknown(_))
+                && self.action.retry_is_safe()
+                && Instant::now() < self.deadline;
+            if !can_retry {
+                return Err(error);
+            }
+            self.unknown_outcome = Some(error);
+        }
+    }
 }
 
-fn condition_of(action: &Action) -> Option<&Condition> {
-    match action {
-        Action::Register { condition, .. } => Some(condition),
-        _ => None,
+/// The user's action, adapted to the entry as it was last seen.
+struct Attempt {
+    action: Action,
+    /// True if the action has a stricter condition than the user's.
+    is_tightened: bool,
+}
+
+impl Attempt {
+    fn new(requested: &Action, current: Option<&Entry>) -> Self {
+        let mut action = requested.clone();
+        let mut is_tightened = false;
+
+        match (&mut action, current) {
+            // `Free` would also succeed if this owner had the name, and would erase its metadata.
+            (Action::Register { condition, .. }, None) if *condition == Condition::Free => {
+                *condition = Condition::Absent;
+                is_tightened = true;
+            }
+
+            // Only the same owner keeps the metadata.
+            (Action::Register { owner, meta, condition, .. }, Some(current))
+                if is_owned_by(current, owner) =>
+            {
+                *meta = current.meta.clone();
+                if can_tighten(condition, current) {
+                    *condition = Condition::Unchanged(current.revision.clone());
+                    is_tightened = true;
+                }
+            }
+
+            // The API has no conditional join.
+            (Action::Join { meta, .. }, Some(current)) => *meta = current.meta.clone(),
+            _ => {}
+        }
+        Self { action, is_tightened }
     }
+}
+
+/// Returns whether "the owner's entry is unchanged" can replace the user's condition.
+fn can_tighten(condition: &Condition, current: &Entry) -> bool {
+    match condition {
+        // An entry that meets the condition still does as long as it is unchanged.
+        Condition::Free | Condition::Present => true,
+        Condition::Token(token) => *token == current.token,
+        // A takeover is unconditional, and the other two are compare-and-sets already.
+        Condition::Takeover | Condition::Unchanged(_) | Condition::Absent => false,
+    }
+}
+
+fn is_owned_by(entry: &Entry, owner: &Owner) -> bool {
+    entry.holder_text() == owner.as_str()
 }

@@ -16,7 +16,8 @@ use quorate_client::{CallOptions, Client};
 
 use super::delete_prefix::{self, PrefixArgs};
 use super::flags::{
-    AcksArg, ConditionArgs, ConsistencyArgs, HiddenArg, PageArgs, PartArgs, UntilArgs, run_query,
+    AcksArg, ConditionArgs, ConsistencyArgs, HiddenArg, PageArgs, PrefixPageArgs, UntilArgs,
+    run_query,
 };
 use super::hold::{hold_membership, hold_name, reporting_client};
 use super::keep_meta;
@@ -79,7 +80,7 @@ pub(crate) enum RegistryCommand {
     #[command(aliases = ["ls", "list"])]
     Names {
         #[command(flatten)]
-        page: PageArgs,
+        page: PrefixPageArgs,
         #[command(flatten)]
         consistency: ConsistencyArgs,
         #[command(flatten)]
@@ -130,7 +131,7 @@ pub(crate) enum RegistryCommand {
         #[arg(long, value_name = "ID")]
         node: Option<NodeId>,
         #[command(flatten)]
-        page: PartArgs,
+        page: PageArgs,
         #[command(flatten)]
         consistency: ConsistencyArgs,
         #[command(flatten)]
@@ -141,7 +142,7 @@ pub(crate) enum RegistryCommand {
     /// Lists groups
     Groups {
         #[command(flatten)]
-        page: PageArgs,
+        page: PrefixPageArgs,
         #[command(flatten)]
         consistency: ConsistencyArgs,
         #[command(flatten)]

@@ -14,7 +14,7 @@ use quorate_client::{Call, Client};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::entries::flags::{PartArgs, run_query};
+use crate::cli::entries::flags::{PageArgs, run_query};
 use crate::cli::entries::hold::{hold_lease, parse_ttl, reporting_client};
 use crate::cli::output::{
     Format, print_json, print_outcome, print_query_result, print_rejection_in,
@@ -50,7 +50,7 @@ pub(crate) enum LeaseCommand {
     /// Lists live leases
     List {
         #[command(flatten)]
-        page: PartArgs,
+        page: PageArgs,
         #[command(flatten)]
         connect: Connect,
     },
@@ -58,7 +58,7 @@ pub(crate) enum LeaseCommand {
     Get {
         lease: LeaseId,
         #[command(flatten)]
-        page: PartArgs,
+        page: PageArgs,
         #[command(flatten)]
         connect: Connect,
     },

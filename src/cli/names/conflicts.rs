@@ -10,7 +10,7 @@ use quorate_client::{Call, Client, Error};
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent};
-use crate::cli::entries::flags::PartArgs;
+use crate::cli::entries::flags::PageArgs;
 use crate::cli::output::{Format, print_json, print_list, print_rejection};
 
 /// The initial size of the buffer for the JSON output, in bytes.
@@ -40,7 +40,7 @@ enum ConflictsCommand {
 #[derive(Args, Debug)]
 struct ListArgs {
     #[command(flatten)]
-    page: PartArgs,
+    page: PageArgs,
     #[command(flatten)]
     connect: Connect,
 }
@@ -57,7 +57,7 @@ pub(crate) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
 }
 
 /// Reads one page of records if the user has passed `--limit`, and all pages otherwise.
-async fn list(client: &Client, page: &PartArgs) -> Result<ConflictsBody, Error> {
+async fn list(client: &Client, page: &PageArgs) -> Result<ConflictsBody, Error> {
     let limit = page.limit.unwrap_or(PAGE_LIMIT_MAX);
     let mut all = client.call(Call::conflicts(page.after.as_deref(), limit)).await?;
     while page.limit.is_none() && all.next.is_some() {
