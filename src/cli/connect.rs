@@ -24,6 +24,9 @@ use super::output::Format;
 
 /// The pause before [`Connect::note_holders_mode`] asks for the default mode again.
 const DEFAULT_MODE_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The usual advice for a request that has failed because no server reaches a majority.
+const NO_MAJORITY_ADVICE: &str =
+    "start its other servers, or choose a server that reaches them with --endpoints";
 
 // The flags of a command that uses a registry. (clap would show a doc comment to the user.)
 #[derive(Args, Clone, Debug)]
@@ -346,23 +349,22 @@ pub(super) struct Failure {
 
 /// Prints why a request failed, with a line for each server that was tried. Returns the exit code.
 pub(super) fn report(error: &Error) -> Exit {
-    report_with(error, "")
+    report_with(error, NO_MAJORITY_ADVICE)
 }
 
-/// Prints an error as [`report`] does. If no server reaches a majority, a non-empty
-/// `without_majority` replaces the usual advice.
-pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
-    let Failure { message, exit } = explain_with(error, without_majority);
+/// Prints an error as [`report`] does, but with other advice if no server reaches a majority.
+pub(super) fn report_with(error: &Error, no_majority_advice: &str) -> Exit {
+    let Failure { message, exit } = explain_with(error, no_majority_advice);
     eprintln!("quorate: {message}");
     exit
 }
 
 /// Returns the message and the exit code of [`report`], without printing anything.
 pub(super) fn explain(error: &Error) -> Failure {
-    explain_with(error, "")
+    explain_with(error, NO_MAJORITY_ADVICE)
 }
 
-fn explain_with(error: &Error, without_majority: &str) -> Failure {
+fn explain_with(error: &Error, no_majority_advice: &str) -> Failure {
     let exit = match error {
         Error::NotApplied(_) | Error::NoResponse(_) => Exit::NotDone,
         Error::Rejected(_) => Exit::No,
@@ -379,8 +381,8 @@ fn explain_with(error: &Error, without_majority: &str) -> Failure {
         _ => return Failure { message: error.to_string(), exit },
     };
     let advice = match error {
-        Error::Unknown(_) => "check whether it was applied before you retry",
-        _ => advice(causes.first(), without_majority),
+        Error::Unknown(_) => Some("check whether it was applied before you retry"),
+        _ => advice(causes.first(), no_majority_advice),
     };
 
     Failure { message: format!("{outcome}: {}", list_causes(causes, advice)), exit }
@@ -390,38 +392,33 @@ fn explain_with(error: &Error, without_majority: &str) -> Failure {
 pub(super) fn explain_wait(error: &Error) -> String {
     match error {
         Error::NotApplied(causes) | Error::NoResponse(causes) | Error::Unknown(causes) => {
-            list_causes(causes, advice(causes.first(), ""))
+            list_causes(causes, advice(causes.first(), NO_MAJORITY_ADVICE))
         }
         _ => error.to_string(),
     }
 }
 
 /// Returns a line for each server that was tried, with the advice at the end of the first line.
-fn list_causes(causes: &Causes, advice: &str) -> String {
+fn list_causes(causes: &Causes, advice: Option<&str>) -> String {
     let mut text = String::new();
     for (index, (server, cause)) in causes.by_server().iter().enumerate() {
         if index > 0 {
             text += &format!("\n  {server}: {cause}");
-        } else if advice.is_empty() {
-            text += &format!("{server}: {cause}");
-        } else {
+        } else if let Some(advice) = advice {
             text += &format!("{server}: {}; {advice}", cause.to_string().trim_end_matches('.'));
+        } else {
+            text += &format!("{server}: {cause}");
         }
     }
     text
 }
 
-/// Returns advice for the user, or an empty string if there is nothing to add to the cause.
-fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
-    match cause {
+/// Returns advice for the user, or `None` if there is nothing to add to the cause.
+fn advice<'a>(cause: &Cause, no_majority_advice: &'a str) -> Option<&'a str> {
+    let advice = match cause {
         Cause::Unreachable(_) => "check --endpoints, and that a server is running there",
         Cause::TimedOut => "try a longer --timeout-ms",
-        Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader)
-            if without_majority.is_empty() =>
-        {
-            "start its other servers, or choose a server that reaches them with --endpoints"
-        }
-        Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => without_majority,
+        Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => no_majority_advice,
         Cause::Server(FailureReason::Overloaded) => "try again in a moment",
         Cause::Server(FailureReason::Starting) => {
             "its log and its /readyz say what it is waiting for"
@@ -437,6 +434,7 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         Cause::Rejected { code: Code::WrongCluster, .. } => {
             "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"
         }
-        _ => "",
-    }
+        _ => return None,
+    };
+    Some(advice)
 }

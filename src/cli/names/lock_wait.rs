@@ -65,6 +65,7 @@ pub(super) async fn acquire(
         last_reason = Some(reason);
     };
 
+    // This future ends the wait early. A signal that has ended it is acted on after the cleanup.
     let mut fatal_signal = None;
     let interrupted = async {
         fatal_signal = wait_for_interruption(signals, &give_up, request.wait).await;
