@@ -2,6 +2,7 @@
 //!
 //! - this file: all commands, their help and exit codes
 //! - [`connect`], [`output`], [`logging`]: sending requests, and printing responses and logs
+//! - [`os_signals`]: the signals that stop a command, and those that a server ignores
 //! - [`entries`], [`names`], [`groups`], [`leases`], [`local_cluster`], [`servers`]: the commands,
 //!   by the sections of `--help`
 //! - [`program`]: supervises the child process of `lock` and `run`
@@ -17,6 +18,7 @@ mod leases;
 mod local_cluster;
 mod logging;
 mod names;
+mod os_signals;
 mod output;
 mod program;
 #[cfg(feature = "referee")]
@@ -172,7 +174,7 @@ pub fn main() -> ExitCode {
 
     // Do this before parsing, which takes long enough for a SIGHUP to arrive.
     if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
-        serve::ignore_signals();
+        os_signals::ignore_signals();
     }
     let command = match parse_arguments() {
         Ok(command) => command,

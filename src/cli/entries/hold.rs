@@ -21,8 +21,8 @@ use quorate_server::{STDERR, STDOUT};
 
 use crate::cli::Exit;
 use crate::cli::connect::{Connect, Failure, UsageError, explain, explain_wait};
+use crate::cli::os_signals::stop_signal;
 use crate::cli::output::{Format, UNRESERVED_NOTE, describe, print_rejection};
-use crate::cli::servers::serve::stop_signal;
 
 /// Holds a name until SIGINT or SIGTERM. Fails if the name is taken, or is lost later.
 pub(crate) async fn hold_name(

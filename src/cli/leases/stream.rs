@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
 use crate::cli::entries::hold::reporting_client;
-use crate::cli::servers::serve::stop_signal;
+use crate::cli::os_signals::stop_signal;
 
 /// The pause before the default mode is requested again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

@@ -32,7 +32,7 @@ use super::control::{
     self, CONTROL_PORT_OFFSET, ControlledNode, HTTP_PORT, LocalNodes, PORT_VARIABLE,
 };
 use super::supervise::{Program, Supervised};
-use crate::cli::servers::serve::stop_signal;
+use crate::cli::os_signals::stop_signal;
 use crate::cli::{Exit, logging};
 
 /// Time that a node gets to become ready, before it is reported as not ready.

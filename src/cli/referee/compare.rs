@@ -4,8 +4,8 @@
 //! presents the result:
 //!
 //! 1. Turn the flags into a [fault plan](super::plan) and *entrants*, the systems to compare.
-//! 2. Run the entrants one after another, which records a history of requests for each.
-//! 3. Check the histories, write the HTML report, and print the [verdicts](super::verdicts).
+//! 2. [Run](super::execution) the entrants one after another, and check their recorded histories.
+//! 3. Write the HTML report, and print the [verdicts](super::verdicts).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,14 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use jiff::Timestamp;
 use quorate_referee::{
-    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultPlan, RunnerError,
-    Settings, TestEnvironment, check_runs, compare, decides, is_in_memory, leftovers,
-    machine_facts, network, shell_word, system_named, write_report,
+    Comparison, Entrant, Fact, FaultChoice, FaultPlan, Settings, TestEnvironment, decides,
+    is_in_memory, leftovers, machine_facts, network, shell_word, system_named, write_report,
 };
-use tokio::sync::watch;
 
 use super::compare_args::{CompareArgs, Net};
+use super::execution::run_with_progress;
 use super::plan::{default_rate, fault_choice, fault_plan, read_scenario};
-use super::progress::Progress;
 use super::verdicts::print_report;
-use crate::cli::servers::serve::stop_signal;
 use crate::cli::{Exit, usage};
 
 /// Runs the comparison, and prints its verdicts and the path of its report.
@@ -42,7 +39,8 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     let started = Timestamp::now();
     let out = args.out.clone().unwrap_or_else(|| default_directory(started, plan.seed));
 
-    // Preparing may move this process into new namespaces, so it must precede any other thread.
+    // The environment is what the entrants need to start: a directory, and perhaps a network and
+    // disks. Preparing it may move this process into new namespaces, so no other thread may exist.
     let program = std::env::current_exe().context("cannot find the quorate executable")?;
     let environment = TestEnvironment::new(program, out.clone());
     let environment =
@@ -58,12 +56,8 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     let is_new_directory = !out.exists();
     fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
 
-    // The mark lets `quorate clean` recognise the directory if this process is killed.
     let comparison = build_comparison(&args, plan, entrants, &out, started)?;
-    leftovers::mark(&out, &comparison.command)
-        .with_context(|| format!("cannot write to {}", out.display()))?;
-
-    let Some(checked) = run_with_progress(comparison)? else {
+    let Some(Reported { page, exit }) = run_and_report(comparison)? else {
         eprintln!("quorate: interrupted; all started processes have been stopped");
         if is_new_directory {
             fs::remove_dir_all(&out).with_context(|| format!("cannot remove {}", out.display()))?;
@@ -71,13 +65,33 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
         return Ok(Exit::NotDone);
     };
 
-    let page = write_report(&checked, &out)
-        .with_context(|| format!("cannot write the report to {}", out.display()))?;
-    let exit = print_report(&checked, &page);
     if args.open {
         open_in_browser(&page);
     }
     Ok(exit)
+}
+
+/// A comparison whose report has been written and printed.
+struct Reported {
+    /// The path of the HTML report.
+    page: PathBuf,
+    /// The exit code for the verdicts.
+    exit: Exit,
+}
+
+/// Runs the comparison, and reports its verdicts. Returns `None` if a signal interrupted it.
+fn run_and_report(comparison: Comparison) -> anyhow::Result<Option<Reported>> {
+    // A marker file lets `quorate clean` recognise the directory if this process is killed.
+    let out = comparison.out.clone();
+    leftovers::mark(&out, &comparison.command)
+        .with_context(|| format!("cannot write to {}", out.display()))?;
+
+    let Some(checked) = run_with_progress(comparison)? else { return Ok(None) };
+
+    let page = write_report(&checked, &out)
+        .with_context(|| format!("cannot write the report to {}", out.display()))?;
+    let exit = print_report(&checked, &page);
+    Ok(Some(Reported { page, exit }))
 }
 
 /// Checks that the systems and this machine can do what the flags ask, and returns the fault plan.
@@ -108,6 +122,8 @@ fn create_entrants(
             let advice = "to rename one of your own systems, prefix it with NAME=";
             return Err(format!("{} is given twice; {advice}", system.name()));
         }
+
+        // Quorate and the user's own systems decide the exit code. Systems such as etcd do not.
         entrants.push(Entrant { system, decides: decides(name) });
     }
     Ok(entrants)
@@ -194,61 +210,6 @@ fn describe_setup(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     };
     facts.push(Fact::new("links are cut", mechanism));
     Ok(facts)
-}
-
-/// Runs and checks the comparison, with a progress bar. Returns `None` if a signal interrupted it.
-fn run_with_progress(comparison: Comparison) -> anyhow::Result<Option<CheckedRuns>> {
-    let out = comparison.out.clone();
-    let progress = Progress::new(comparison.entrants.len(), comparison.plan.length_ms);
-    let runtime = crate::cli::runtime()?;
-    let result = runtime.block_on(async {
-        tokio::select! {
-            result = run_and_check(comparison, &progress) => result,
-            never = progress.advance_forever() => match never {},
-        }
-    });
-
-    // Dropping the runtime would wait for a check that was interrupted.
-    runtime.shutdown_background();
-    progress.finish();
-
-    match result {
-        Ok(checked) => Ok(Some(checked)),
-        Err(CompareError::Runner(RunnerError::Interrupted)) => Ok(None),
-        Err(error) => anyhow::bail!(
-            "{error}\nThe referee could not finish, so there is no verdict. The logs are in {}",
-            out.display()
-        ),
-    }
-}
-
-async fn run_and_check(
-    comparison: Comparison,
-    progress: &Progress,
-) -> Result<CheckedRuns, CompareError> {
-    let mut stop = watch_for_stop_signal();
-    let on_phase = |system: &str, phase| progress.on_phase(system, phase);
-    let runs = compare(comparison, stop.clone(), &on_phase).await?;
-
-    // The check cannot be cancelled, so it runs on a thread that a signal can leave behind.
-    progress.show("all: checking".to_owned());
-    tokio::select! {
-        checked = tokio::task::spawn_blocking(|| check_runs(runs)) => {
-            checked.map_err(CompareError::Died)
-        }
-        _ = stop.wait_for(|stop| *stop) => Err(CompareError::Runner(RunnerError::Interrupted)),
-    }
-}
-
-/// Returns a channel whose value becomes true on SIGINT or SIGTERM.
-fn watch_for_stop_signal() -> watch::Receiver<bool> {
-    let (sender, receiver) = watch::channel(false);
-    tokio::spawn(async move {
-        stop_signal().await;
-        let _ = sender.send(true);
-        sender.closed().await;
-    });
-    receiver
 }
 
 /// Opens the report in a browser. A failure is not fatal, because the path has been printed.

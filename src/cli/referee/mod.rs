@@ -4,6 +4,7 @@
 //! - [`compare_args`]: the flags of `quorate compare`
 //! - [`compare`]: runs several systems through the same faults
 //! - [`plan`]: chooses those faults, and the request rate
+//! - [`execution`]: runs and checks a comparison, unless a signal interrupts it
 //! - [`progress`]: the progress bar of a comparison
 //! - [`verdicts`]: prints the result of a comparison
 //! - [`check`]: checks a saved run or history
@@ -14,6 +15,7 @@ mod check;
 mod clean;
 mod compare;
 mod compare_args;
+mod execution;
 mod export;
 mod plan;
 mod progress;

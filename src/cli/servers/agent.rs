@@ -22,9 +22,10 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::health::agent_readiness;
-use super::serve::{raise_descriptor_limit, stop_signal};
+use super::process_limits::raise_descriptor_limit;
 use super::systemd::{self, SystemdArgs};
 use crate::cli::connect::{EndpointOrder, Servers, UsageError};
+use crate::cli::os_signals::stop_signal;
 use crate::cli::{Exit, usage};
 
 const MEMORY_MIN_MIB: usize = Config::MEMORY_MIN >> 20;

@@ -26,6 +26,7 @@ use quorate_server::{
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError};
+use crate::cli::os_signals::stop_signal;
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupArgs {
@@ -116,7 +117,7 @@ pub(crate) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
     connect::run(client.map(|client| async move {
         tokio::select! {
             exit = download(client.without_retries(), args.file.as_deref()) => exit,
-            () = super::serve::stop_signal() => anyhow::bail!("no backup: interrupted"),
+            () = stop_signal() => anyhow::bail!("no backup: interrupted"),
         }
     }))
 }

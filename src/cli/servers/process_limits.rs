@@ -1,13 +1,13 @@
-//! Checks the limits of the process before a server, an agent or a local cluster starts.
+//! Checks and raises the limits of the process before a server, an agent or a local cluster starts.
 //!
-//! Without this check, the effect of a low limit depends on which thread hits it: tokio waits
+//! Without the check, the effect of a low limit depends on which thread hits it: tokio waits
 //! for it in silence, sled reports an unusable directory, and the log cannot report anything.
 
 use std::num::NonZeroUsize;
 use std::sync::RwLock;
 use std::{env, io, thread};
 
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// The threads that a start needs besides tokio's workers: for the log, the disk and host lookups.
 const EXTRA_THREADS: usize = 16;
@@ -68,6 +68,16 @@ pub(crate) fn check(processes: usize) -> Result<(), String> {
             RECOMMENDED_THREADS_FACTOR * threads
         )
     })
+}
+
+/// Raises the soft limit of open files to the hard limit. The soft limit is often 1,024, and a node
+/// can have more connections than that.
+pub(crate) fn raise_descriptor_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!("cannot raise the limit of open files: {error}");
+    }
 }
 
 /// Returns the number of worker threads that tokio will start.

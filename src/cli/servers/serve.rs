@@ -9,23 +9,21 @@
 //!
 //! Under [systemd](super::systemd), the process also reports its start and its stop.
 
-#![allow(unsafe_code)]
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::bail;
 use clap::Args;
 use quorate_server::{
     Config, Env, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic,
 };
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::io::AsyncReadExt;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::health::HealthArgs;
+use super::process_limits::raise_descriptor_limit;
 use super::systemd::{self, Readiness, SystemdArgs};
+use crate::cli::os_signals::stop_signal;
 use crate::cli::{Exit, logging};
 
 #[derive(Args, Debug)]
@@ -36,10 +34,13 @@ pub(crate) struct ServeCommand {
     systemd: SystemdArgs,
 }
 
-/// The error of a node that was removed from its cluster, with a message for the operator.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct RemovedError(String);
+/// The reason why a node no longer runs.
+enum NodeEnd {
+    /// The process was asked to stop.
+    Stopped,
+    /// The node was removed from its cluster. The message is for the operator.
+    Removed { message: String },
+}
 
 /// Runs a node until SIGINT or SIGTERM, or until it is removed from its cluster.
 pub(crate) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
@@ -60,10 +61,11 @@ pub(crate) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     log_warnings(&config, log_format);
 
     let result = match runtime.block_on(run_node(config, &health, ready_timeout)) {
-        Ok(()) => Ok(Exit::Yes),
-        Err(error) if error.is::<RemovedError>() => {
-            STDERR.line(&format!("quorate: {error}"));
-            // Some supervisors restart a process whatever its exit code, so the process can idle.
+        Ok(NodeEnd::Stopped) => Ok(Exit::Yes),
+        Ok(NodeEnd::Removed { message }) => {
+            STDERR.line(&format!("quorate: {message}"));
+            // Some supervisors restart a process whatever its exit code. `--idle-when-removed`
+            // prevents a loop of restarts.
             if idle_when_removed {
                 systemd::report_failed_start();
                 runtime.block_on(stop_signal());
@@ -87,18 +89,52 @@ fn log_warnings(config: &Config, log_format: LogFormat) {
     }
 }
 
-/// Takes a node from its start to its stop. Fails with [`RemovedError`] if the node was removed.
+/// Takes a node from its start to its stop. `ready_timeout` is the time after which systemd learns
+/// that the node is not ready.
 async fn run_node(
     config: Config,
     health: &HealthArgs,
     ready_timeout: Duration,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<NodeEnd> {
     let exit_with_stdin = config.exit_with_stdin;
     let drain_time = config.drain;
 
-    let Some(node) = start_node(config, health, ready_timeout).await? else {
-        return Ok(());
+    // The start may take long, because a cluster bootstraps only after all its nodes have started.
+    // It gets a longer timeout, because a node that replaces its former self waits for 10 s.
+    let start_timeout = 2 * ready_timeout;
+    let check_readiness = async || Readiness::NotReady(health.waiting_reason().await);
+    let started = tokio::select! {
+        biased;
+        started = RunningNode::start(config, Env::system()) => started,
+        () = stop_request(exit_with_stdin) => return Ok(NodeEnd::Stopped),
+        never = systemd::report_start(start_timeout, check_readiness) => match never {},
     };
+    let node = match started {
+        Ok(node) => node,
+        Err(error) if error.is_removed() => {
+            return Ok(NodeEnd::Removed { message: error.to_string() });
+        }
+        Err(error) => return Err(error.into()),
+    };
+    greet(&node);
+
+    // The node serves in its own tasks, so this task only waits for the end.
+    let end = tokio::select! {
+        () = stop_request(exit_with_stdin) => NodeEnd::Stopped,
+        message = node.removed() => NodeEnd::Removed { message },
+        never = announce_join(&node) => match never {},
+        never = report_readiness(&node, ready_timeout) => match never {},
+    };
+
+    if let NodeEnd::Stopped = end {
+        drain(&node, drain_time).await;
+    }
+    node.stop().await;
+    Ok(end)
+}
+
+/// Prints that the node has started.
+fn greet(node: &RunningNode) {
     if cfg!(debug_assertions) {
         tracing::warn!(
             target: "quorate::debug_build",
@@ -107,96 +143,38 @@ async fn run_node(
         );
     }
     STDOUT.line(&node.greeting());
-
-    // The node serves in its own tasks. The last two branches only report on it.
-    let check_readiness = async || match node.check_ready().await {
-        Ok(()) => Readiness::Ready,
-        Err(reason) => Readiness::NotReady(reason),
-    };
-    let removal = tokio::select! {
-        () = stop_signal() => None,
-        () = stdin_ended(), if exit_with_stdin => None,
-        reason = node.removed() => Some(RemovedError(reason)),
-        never = announce_join(&node) => match never {},
-        never = systemd::report_start(ready_timeout, check_readiness) => match never {},
-    };
-    if let Some(error) = removal {
-        node.stop().await;
-        bail!(error);
-    }
-
-    // A second signal skips the drain.
-    systemd::report_stop(drain_time);
-    tokio::select! {
-        () = node.drain(drain_time) => {}
-        () = stop_signal() => {}
-    }
-    node.stop().await;
-    Ok(())
 }
 
-/// Starts a node. This may take a long time, because a cluster bootstraps only after all its nodes
-/// have started. Returns `None` if the process is asked to stop meanwhile.
-async fn start_node(
-    config: Config,
-    health: &HealthArgs,
-    ready_timeout: Duration,
-) -> anyhow::Result<Option<RunningNode>> {
-    let exit_with_stdin = config.exit_with_stdin;
-
-    // Reading the data and finding the cluster get their own, longer timeout, because a node that
-    // replaces its former self waits for 10 s.
-    let start_timeout = 2 * ready_timeout;
-    let check_readiness = async || Readiness::NotReady(health.waiting_reason().await);
-    let started = tokio::select! {
-        biased;
-        started = RunningNode::start(config, Env::system()) => started,
-        () = stop_signal() => return Ok(None),
-        () = stdin_ended(), if exit_with_stdin => return Ok(None),
-        never = systemd::report_start(start_timeout, check_readiness) => match never {},
-    };
-
-    match started {
-        Ok(node) => Ok(Some(node)),
-        Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Prints a line when a new node has finished joining its cluster.
+/// Prints a line when a new node has finished joining its cluster. Never returns.
 async fn announce_join(node: &RunningNode) -> Infallible {
     STDOUT.line(&node.joined().await);
     std::future::pending().await
 }
 
-/// Ignores two signals that would kill this process in silence. A node that has files to reload
-/// handles SIGHUP later, and without SIGXFSZ, a write beyond `ulimit -f` returns an error.
-pub(crate) fn ignore_signals() {
-    for signal in [libc::SIGHUP, libc::SIGXFSZ] {
-        // SAFETY: no handler is installed.
-        unsafe { libc::signal(signal, libc::SIG_IGN) };
-    }
-}
-
-/// Raises the soft limit of open files to the hard limit. The soft limit is often 1,024, and a node
-/// can have more connections than that.
-pub(crate) fn raise_descriptor_limit() {
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!("cannot raise the limit of open files: {error}");
-    }
-}
-
-/// Waits for SIGINT or SIGTERM. The handlers are installed when the future is first polled.
-pub(crate) async fn stop_signal() {
-    let Ok(mut terminate) = signal(SignalKind::terminate()) else {
-        let _ = tokio::signal::ctrl_c().await;
-        return;
+/// Reports to systemd when the node has become ready. Never returns.
+async fn report_readiness(node: &RunningNode, timeout: Duration) -> Infallible {
+    let check = async || match node.check_ready().await {
+        Ok(()) => Readiness::Ready,
+        Err(reason) => Readiness::NotReady(reason),
     };
+    systemd::report_start(timeout, check).await
+}
+
+/// Lets the node drain, unless another signal cuts that short.
+async fn drain(node: &RunningNode, time: Duration) {
+    systemd::report_stop(time);
     tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
+        () = node.drain(time) => {}
+        () = stop_signal() => {}
+    }
+}
+
+/// Waits for SIGINT or SIGTERM or, with `--exit-with-stdin`, for the end of standard input.
+async fn stop_request(exit_with_stdin: bool) {
+    tokio::select! {
+        biased;
+        () = stop_signal() => {}
+        () = stdin_ended(), if exit_with_stdin => {}
     }
 }
 
