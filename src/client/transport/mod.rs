@@ -12,7 +12,7 @@
 //! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
 //! - [`access`]: the access token and [`tls`] certificates, which [`reload`] reads again from files
-//! - [`probe`]: the request of a health check, to any HTTP server
+//! - [`health_check`]: the request of a health check, to any HTTP server
 //! - [`mod@env`]: the network, the clock and randomness, which the simulation replaces
 //!
 //! # Not applied, or unknown
@@ -37,10 +37,10 @@ pub(crate) mod connection;
 pub(crate) mod endpoint;
 pub(crate) mod env;
 pub(crate) mod failover;
+mod health_check;
 mod leader;
 pub(crate) mod options;
 mod pool;
-mod probe;
 pub(crate) mod reload;
 pub(crate) mod request;
 pub(crate) mod response;

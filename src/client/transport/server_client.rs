@@ -30,9 +30,9 @@ use super::call::{Call, Target};
 use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::endpoint::{Endpoint, UrlError};
 use super::env::ClientEnv;
+use super::health_check;
 use super::options::CallOptions;
 use super::pool::ConnectionPool;
-use super::probe;
 use super::reload::Reloadable;
 use super::request::PreparedRequest;
 use crate::error::{CallError, Cause, CommandError, IoError};
@@ -287,7 +287,7 @@ impl ServerClient {
     ) -> Result<Parts, Cause> {
         let deadline = Instant::now() + timeout;
         request.headers_mut().entry(HOST).or_insert_with(|| self.endpoint.authority.clone());
-        probe::send(&self.endpoint, request, deadline).await
+        health_check::send(&self.endpoint, request, deadline).await
     }
 
     /// Posts JSON to a server of another API. Returns the status and the body.
