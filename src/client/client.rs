@@ -23,7 +23,7 @@ use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
 use crate::transport::endpoint::UrlError;
 use crate::transport::env::ClientEnv;
-use crate::transport::failover::{Attempt, Attempts, Position, Rounds, Servers};
+use crate::transport::failover::{Attempt, Attempts, Rounds, ServerPosition, Servers};
 use crate::transport::options::CallOptions;
 use crate::transport::reload::Source;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
@@ -74,7 +74,7 @@ impl Client {
     pub(crate) async fn call_at<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
-    ) -> Result<(T, Position), Error> {
+    ) -> Result<(T, ServerPosition), Error> {
         if call.resend.is_hedged() {
             let no_delay_limit = Duration::MAX;
             return self.call_hedged(call, self.options.timeout, no_delay_limit).await;
@@ -101,7 +101,7 @@ impl Client {
         &self,
         resend: Resend,
         send: impl Fn(Arc<ServerClient>, CallOptions) -> F,
-    ) -> Result<(T, Position), Error> {
+    ) -> Result<(T, ServerPosition), Error> {
         let mut attempts = self.attempts(self.options.timeout, resend);
         let mut longest_attempt = Duration::ZERO;
         loop {

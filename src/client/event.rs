@@ -24,10 +24,12 @@ pub enum ClientEvent {
     NoMajority { server: String },
     /// A lease was lost, and the client is creating a new one.
     LeaseLost(LeaseLoss),
-    /// The new lease could not be created yet. The client keeps trying, and reports this once.
+    /// The new lease could not be created yet. The client keeps trying. It reports the first
+    /// failure, and each change between a full registry and any other failure.
     LeaseDelayed(Error),
     /// A member could not join its group, or change its metadata. The client keeps trying, and
-    /// reports the first failure, and the first one that is not [transient](Error::is_transient).
+    /// reports the first failure, and each change between a [transient](Error::is_transient)
+    /// failure and a rejection.
     JoinDelayed(Error),
     /// The client has a new lease, and binds its entries to it.
     LeaseReplaced(LeaseId),

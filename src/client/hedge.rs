@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use crate::client::{Client, final_error};
 use crate::error::{CallError, Cause, CommandError, Error};
 use crate::transport::call::Call;
-use crate::transport::failover::{Attempt, Attempts, Position};
+use crate::transport::failover::{Attempt, Attempts, ServerPosition};
 use crate::transport::options::CallOptions;
 use crate::transport::server_client::ServerClient;
 
@@ -35,7 +35,7 @@ impl Client {
         call: Call<'_, T, E>,
         time_limit: Duration,
         delay_max: Duration,
-    ) -> Result<(T, Position), Error> {
+    ) -> Result<(T, ServerPosition), Error> {
         let send = |client, server, timeout| self.send_attempt(&call, client, server, timeout);
         let mut attempts = self.attempts(time_limit, call.resend);
         let mut slow = SlowAttempts { running: FuturesUnordered::new(), failures: Vec::new() };
@@ -82,7 +82,7 @@ impl Client {
         &self,
         call: &Call<'_, T, E>,
         client: Arc<ServerClient>,
-        server: Position,
+        server: ServerPosition,
         timeout: Duration,
     ) -> EndedAttempt<T> {
         let began = Instant::now();
@@ -103,7 +103,7 @@ impl Client {
 /// applied. The caller must record its real outcome before the whole request fails.
 async fn ask_next<T, F: Future<Output = EndedAttempt<T>>>(
     attempts: &mut Attempts<'_>,
-    send: impl Fn(Arc<ServerClient>, Position, Duration) -> F,
+    send: impl Fn(Arc<ServerClient>, ServerPosition, Duration) -> F,
     delay_max: Duration,
     still_running: &mut Option<Pin<Box<F>>>,
 ) -> Result<T, CommandError> {
@@ -133,7 +133,7 @@ async fn ask_next<T, F: Future<Output = EndedAttempt<T>>>(
 
 /// The result of one attempt, and the server that it went to.
 struct EndedAttempt<T> {
-    server: Position,
+    server: ServerPosition,
     result: Result<T, CommandError>,
 }
 
@@ -141,12 +141,12 @@ struct EndedAttempt<T> {
 /// those that are still running.
 struct SlowAttempts<F> {
     running: FuturesUnordered<Pin<Box<F>>>,
-    failures: Vec<(Position, CommandError)>,
+    failures: Vec<(ServerPosition, CommandError)>,
 }
 
 impl<T, F: Future<Output = EndedAttempt<T>>> SlowAttempts<F> {
     /// Waits for an attempt to succeed. Returns `None` once all have failed. It is cancel safe.
-    async fn next_success(&mut self) -> Option<(T, Position)> {
+    async fn next_success(&mut self) -> Option<(T, ServerPosition)> {
         while let Some(EndedAttempt { server, result }) = self.running.next().await {
             match result {
                 Ok(value) => return Some((value, server)),

@@ -14,7 +14,7 @@
 //! | any | `Lost` | the owner releases the entry |
 //!
 //! A *digest* is a hash of a set of fencing tokens or revisions, which lets a keep-alive compare
-//! all entries cheaply. A *former lease* is a lease of this client that was lost. A *stray* is a
+//! all entries cheaply. A *previous lease* is a lease of this client that was lost. A *stray* is a
 //! grant that nobody uses but that may still exist, so that it has to be deleted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,8 +27,8 @@ use tokio::sync::watch;
 
 use crate::event::ClientEvent;
 
-/// The number of former leases that a client recognises as its own.
-const FORMER_LEASES_MAX: usize = 64;
+/// The number of previous leases that a client recognises as its own.
+const PREVIOUS_LEASES_MAX: usize = 64;
 
 /// The reason why a name was lost although its owner is alive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -104,7 +104,7 @@ enum Absence<'a> {
 ///
 /// Invariants, which hold because every change goes through [`Bindings::set`]:
 /// - `tokens` and `digest` contain exactly the fencing tokens of the `Held` entries. None belongs
-///   to a former lease, because a server would report such a token as ended, and the name would be
+///   to a previous lease, because a server would report such a token as ended, and the name would be
 ///   lost.
 /// - `meta_digest` covers exactly the revisions of the same entries.
 /// - `missing` contains exactly the other entries.
@@ -129,7 +129,7 @@ pub(super) struct Bindings {
     checked_meta: Option<DigestPair>,
 
     /// The leases that were lost, oldest first. A server may still show their entries.
-    former_leases: VecDeque<LeaseId>,
+    previous_leases: VecDeque<LeaseId>,
     /// Grants that the lease may still hold although nobody uses them. They have to be deleted.
     strays: BTreeMap<Holder, BTreeSet<Token>>,
 
@@ -162,7 +162,7 @@ impl Bindings {
             reported_meta: None,
             checked_meta: None,
             missing: BTreeSet::new(),
-            former_leases: VecDeque::new(),
+            previous_leases: VecDeque::new(),
             strays: BTreeMap::new(),
             losses: BTreeMap::new(),
             seen_conflicts: Vec::new(),
@@ -182,14 +182,14 @@ impl Bindings {
         self.seen_conflicts.clone()
     }
 
-    pub fn is_former(&self, lease: &LeaseId) -> bool {
-        self.former_leases.contains(lease)
+    pub fn is_previous_lease(&self, lease: &LeaseId) -> bool {
+        self.previous_leases.contains(lease)
     }
 
-    /// Returns the former leases and then `current`, which may itself be lost but is listed once.
-    pub fn with_former(&self, current: &LeaseId) -> Vec<LeaseId> {
-        let mut leases = Vec::from(self.former_leases.clone());
-        leases.retain(|former| former != current);
+    /// Returns the previous leases and then `current`, which may itself be lost but is listed once.
+    pub fn all_leases(&self, current: &LeaseId) -> Vec<LeaseId> {
+        let mut leases = Vec::from(self.previous_leases.clone());
+        leases.retain(|previous| previous != current);
         leases.push(current.clone());
         leases
     }
@@ -200,7 +200,7 @@ impl Bindings {
     pub fn is_later_twin(&self, listed: &Entry, current: &LeaseId) -> bool {
         // A membership without a lease has no process that could yield, and would never expire.
         let Some(lease) = &listed.lease else { return false };
-        if lease == current || self.is_former(lease) {
+        if lease == current || self.is_previous_lease(lease) {
             return false;
         }
 
@@ -260,7 +260,7 @@ impl Bindings {
 
     /// Returns the status of a new grant. Its lease may have been lost during the request.
     fn status_under(&self, lease: &LeaseId) -> EntryStatus {
-        if self.is_former(lease) { EntryStatus::Missing } else { EntryStatus::Held }
+        if self.is_previous_lease(lease) { EntryStatus::Missing } else { EntryStatus::Held }
     }
 
     /// Forgets an entry. Returns its last state, if it was bound.
@@ -325,10 +325,10 @@ impl Bindings {
     /// Records the loss of the lease. Every entry has to be bound to the next lease.
     pub fn lose_lease(&mut self, lease: LeaseId) {
         debug_assert_eq!(self.recovery, Recovery::BindAgain, "this lease has no successor");
-        if self.former_leases.len() == FORMER_LEASES_MAX {
-            self.former_leases.pop_front();
+        if self.previous_leases.len() == PREVIOUS_LEASES_MAX {
+            self.previous_leases.pop_front();
         }
-        self.former_leases.push_back(lease);
+        self.previous_leases.push_back(lease);
         self.seen_conflicts.clear();
 
         let held = Vec::from_iter(self.tokens.values().cloned());

@@ -3,8 +3,8 @@
 //!
 //! In `cp`, one successful request is enough. In `ap`, all servers are asked concurrently. During a
 //! network partition, each side may have a grant of this client, and a deletion on one side does
-//! not reach the other. These requests bypass failover, because a server that lacks an old lease is
-//! not a reason to move the client.
+//! not reach the other. These requests bypass failover, because a server that lacks a previous lease
+//! is not a reason to move the client.
 //!
 //! Thousands of leases may end together. Each request therefore waits for a *turn*, which is a
 //! permit that limits the number of concurrent releases.
@@ -22,7 +22,7 @@ use crate::entries::ended;
 use crate::error::{CallError, Cause, Causes, CommandError, Error};
 use crate::transport::backoff::Backoff;
 use crate::transport::call::Call;
-use crate::transport::failover::{Position, is_temporary};
+use crate::transport::failover::{ServerPosition, is_temporary};
 use crate::transport::options::CallOptions;
 use crate::transport::search;
 
@@ -33,7 +33,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
 /// The result of a command at one server.
 struct ServerResult {
-    server: Position,
+    server: ServerPosition,
     result: Result<Reply<Outcome>, CommandError>,
 }
 
@@ -189,7 +189,7 @@ pub(super) async fn delete_everywhere(
 /// entry under one of these leases.
 async fn delete_at(
     client: &Client,
-    at: Position,
+    at: ServerPosition,
     holder: &Holder,
     leases: &[LeaseId],
     deadline: Instant,
@@ -222,14 +222,15 @@ async fn delete_at(
 /// Waits for a turn, and sends an `ap` command to one server, without failover.
 async fn execute_at(
     client: &Client,
-    at: Position,
+    at: ServerPosition,
     action: &Action,
     deadline: Instant,
 ) -> Result<Reply<Outcome>, CommandError> {
     let _turn =
         client.servers().release_turn(at, deadline).await.map_err(CommandError::NotApplied)?;
-    let caller = client.servers().caller(at, deadline).await.map_err(CommandError::NotApplied)?;
+    let server =
+        client.servers().client_at(at, deadline).await.map_err(CommandError::NotApplied)?;
     let timeout = deadline.saturating_duration_since(Instant::now());
     let options = CallOptions { timeout, ..client.options().clone() };
-    caller.call(Call::execute(Mode::Ap, action), &options).await
+    server.call(Call::execute(Mode::Ap, action), &options).await
 }

@@ -4,7 +4,7 @@
 //! keep-alives and restores entries. This file has the owner's side: creating the lease, checking
 //! its deadline, *binding* entries to it (registering or joining under it), and releasing them.
 //!
-//! A lease that was lost and replaced is a *former lease*. A *stray* is a grant that nobody uses
+//! A lease that was lost and replaced is a *previous lease*. A *stray* is a grant that nobody uses
 //! but that may still exist, and that the background task deletes.
 
 use std::sync::Arc;
@@ -214,7 +214,7 @@ impl Lease {
         }
 
         // In `ap`, each side of a partition may have a grant, under any of this client's leases.
-        let leases = renewer.bindings().with_former(&self.id());
+        let leases = renewer.bindings().all_leases(&self.id());
         let (result, is_deleted_anywhere) = tokio::join!(
             self.delete_released(holder, &state),
             ending::delete_everywhere(&renewer.client, holder, &leases)
@@ -266,7 +266,7 @@ impl Lease {
 
     /// Revokes the lease, which deletes everything bound to it.
     ///
-    /// In `ap`, this lease and its predecessors are revoked on all servers concurrently, so that
+    /// In `ap`, this lease and the previous ones are revoked on all servers concurrently, so that
     /// neither side of a partition keeps their entries. A server that hangs delays the result until
     /// the client's timeout.
     ///
@@ -281,8 +281,8 @@ impl Lease {
         let id = self.id();
         let is_replaceable = self.renewer.recovery == Recovery::BindAgain;
         let is_lost = self.renewer.check_loss().is_some();
-        let mut leases = self.renewer.bindings().with_former(&id);
-        let has_former = leases.len() > 1;
+        let mut leases = self.renewer.bindings().all_leases(&id);
+        let has_previous = leases.len() > 1;
 
         let result = match client.mode() {
             // No server has been able to create the replacement lease, so a revocation would only
@@ -304,7 +304,7 @@ impl Lease {
         };
 
         // `self` is dropped on return, which revokes whatever may be left.
-        self.is_revoked = result.is_ok() && !is_lost && !has_former;
+        self.is_revoked = result.is_ok() && !is_lost && !has_previous;
         match result {
             // The lease is already gone, as the next keep-alive would have discovered.
             Err(error) if is_replaceable && lacks_lease(&error) => Ok(DeleteOutcome::Before),
@@ -409,7 +409,7 @@ impl Drop for Lease {
 
         // Without a runtime, the lease can only expire.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let leases = self.renewer.bindings().with_former(&self.id());
+        let leases = self.renewer.bindings().all_leases(&self.id());
         for lease in leases.into_iter().rev() {
             let client = self.renewer.client.clone();
             runtime.spawn(ending::revoke_eventually(client, lease, self.ttl()));

@@ -4,7 +4,7 @@
 //! large number of entries can delay keep-alives:
 //!
 //! - [`LeaseRenewer::keep_alive`] renews the lease. When the lease is lost, it either stops or
-//!   creates a replacement, depending on [`Recovery`]. The lost lease is then a *former lease*.
+//!   creates a replacement, depending on [`Recovery`]. The lost lease is then a *previous lease*.
 //! - [`LeaseRenewer::leave_unsure_servers`] looks for a server with a better [`Standing`]. In `ap`,
 //!   a server is *unsure* while it may be missing entries, for example during a partition.
 //! - [`LeaseRenewer::repair_entries`], in `repair.rs`, restores entries and their metadata.
@@ -35,7 +35,7 @@ use crate::entries::{GrantedEntry, granted};
 use crate::error::{Cause, Error};
 use crate::event::{ClientEvent, LeaseLoss, MoveReason};
 use crate::transport::call::{Call, Resend};
-use crate::transport::failover::Position;
+use crate::transport::failover::ServerPosition;
 use crate::transport::options::CallOptions;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, Standing};
 
@@ -54,7 +54,7 @@ const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Invariants:
 /// - Only [`LeaseRenewer::keep_alive`] replaces the lease, and only after it was lost. The response
 ///   to a keep-alive therefore always refers to the current lease, whereas any other response may
-///   refer to a former lease.
+///   refer to a previous lease.
 /// - Only [`LeaseRenewer::renew`] extends the deadline, and only after it has checked the entries.
 ///   Otherwise the owner of a deleted name would keep working for as long as its lease lives.
 /// - While the lease is valid, the keep-alive loop limits each sleep and request to the time that
@@ -100,13 +100,13 @@ pub(super) enum Purpose {
 /// A server whose standing is below [`Standing::Sure`].
 #[derive(Clone, Copy, Debug)]
 struct UnsureServer {
-    position: Position,
+    position: ServerPosition,
     standing: Standing,
 }
 
 impl UnsureServer {
     /// Returns `None` if the server is sure.
-    fn new(position: Position, standing: Standing) -> Option<Self> {
+    fn new(position: ServerPosition, standing: Standing) -> Option<Self> {
         if standing < Standing::Sure { Some(Self { position, standing }) } else { None }
     }
 }
@@ -317,7 +317,12 @@ impl LeaseRenewer {
     }
 
     /// Handles a rejected keep-alive. The lease is lost, unless another `ap` server can help.
-    async fn move_or_lose(&self, rejection: &Rejection, server: Position, standing: Standing) {
+    async fn move_or_lose(
+        &self,
+        rejection: &Rejection,
+        server: ServerPosition,
+        standing: Standing,
+    ) {
         let is_ap = self.client.mode() == Mode::Ap;
         let is_unknown = is_ap && *rejection == Rejection::LeaseUnknown;
         let may_survive = match self.recovery {
@@ -402,7 +407,7 @@ impl LeaseRenewer {
 
     /// Moves to a server that has a lease which is never replaced, and which `from` does not know.
     /// Returns whether the lease may survive.
-    async fn search_for_lease(&self, from: Position, standing: Standing) -> bool {
+    async fn search_for_lease(&self, from: ServerPosition, standing: Standing) -> bool {
         let is_any_sure = AtomicBool::new(standing == Standing::Sure);
         let reason_to_move = |reply: &Reply<QueryResult>| {
             is_any_sure.fetch_or(Standing::of(&reply.provenance) == Standing::Sure, Relaxed);
@@ -420,7 +425,7 @@ impl LeaseRenewer {
     /// Tries to leave an unsure server that has rejected the lease, because a replacement should be
     /// created on a well-connected server. That server may even still have the lease. Returns
     /// whether the client has moved.
-    async fn move_before_replacing(&self, from: Position, standing: Standing) -> bool {
+    async fn move_before_replacing(&self, from: ServerPosition, standing: Standing) -> bool {
         let reason_to_move = |reply: &Reply<QueryResult>| {
             match Standing::of(&reply.provenance).cmp(&standing) {
                 Ordering::Greater => Some(MoveReason::Unsure),
@@ -437,7 +442,7 @@ impl LeaseRenewer {
     /// reason to move. Returns whether there was such a server.
     async fn try_move(
         &self,
-        from: Position,
+        from: ServerPosition,
         reason_to_move: impl Fn(&Reply<QueryResult>) -> Option<MoveReason>,
     ) -> bool {
         // Use a query, because a keep-alive would start an expiry timer on every server.
@@ -524,11 +529,11 @@ impl LeaseRenewer {
         };
         let result = client.call(call).await.and_then(granted);
 
-        // The name may be taken only by a former lease of this client. It is then handed over, on
+        // The name may be taken only by a previous lease of this client. It is then handed over, on
         // the condition that nobody else has taken it meanwhile.
         if let Err(error) = &result
             && let Some(Rejection::NameTaken { current }) = error.rejection()
-            && current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease))
+            && current.lease.as_ref().is_some_and(|lease| self.bindings().is_previous_lease(lease))
         {
             let handover = action.with_condition(Condition::Token(current.token));
             let client = client.with_timeout(time_left(client, begun));

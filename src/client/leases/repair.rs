@@ -80,7 +80,7 @@ impl LeaseRenewer {
         // During the waits above, the owner may have released or bound the entry, and the lease may
         // have been lost.
         let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
-        if self.bindings().is_former(lease) {
+        if self.bindings().is_previous_lease(lease) {
             return Ok(());
         }
 

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::entries::{IntoIdent, ListPage, ended, ident, unexpected_outcome, unexpected_result};
 use crate::error::Error;
 use crate::transport::call::{Call, Resend};
-use crate::transport::failover::Position;
+use crate::transport::failover::ServerPosition;
 
 /// A lease that was created by [`Client::create_lease`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Client {
         id: Option<&LeaseId>,
         ttl: Duration,
         resend: Resend,
-    ) -> Result<(Reply<CreatedLease>, Position), Error> {
+    ) -> Result<(Reply<CreatedLease>, ServerPosition), Error> {
         let action = Action::CreateLease {
             lease: id.cloned(),
             ttl_ms: ttl.as_millis() as u64,

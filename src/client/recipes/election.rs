@@ -185,7 +185,7 @@ impl Election {
                     }
                 }
                 Some(Rejection::LeaseExpired | Rejection::LeaseUnknown) => return Ok(None),
-                // The name changed while it was being handed over from an earlier lease of this
+                // The name changed while it was being handed over from a previous lease of this
                 // candidate. Try again.
                 Some(Rejection::TokenStale { .. }) => {}
                 _ => self.pause_or_fail(error, on_wait).await?,

@@ -13,7 +13,7 @@ use quorate_api::{Mode, Page, Provenance, Query, QueryResult, Reply};
 use tokio::time::Instant;
 
 use super::call::Call;
-use super::failover::{Position, Servers};
+use super::failover::{ServerPosition, Servers};
 use super::options::CallOptions;
 
 /// The timeout of a background search.
@@ -54,13 +54,13 @@ impl Standing {
 /// Returns another server with a better standing, if one responds in time.
 pub(crate) async fn find_better(
     servers: &Servers,
-    except: Position,
+    except: ServerPosition,
     than: Standing,
     timeout: Duration,
-) -> Option<Position> {
+) -> Option<ServerPosition> {
     let is_better = |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) > than;
     let options = CallOptions::with_timeout(timeout);
-    let (_, better) = ask_others(servers, except, &probe(), &options, is_better).await?;
+    let (_, better) = ask_others(servers, except, &cheap_query(), &options, is_better).await?;
     Some(better)
 }
 
@@ -68,11 +68,11 @@ pub(crate) async fn find_better(
 /// concurrent, so that a server that hangs does not delay the others.
 pub(crate) async fn ask_others(
     servers: &Servers,
-    except: Position,
+    except: ServerPosition,
     query: &Query,
     options: &CallOptions,
     is_wanted: impl Fn(&Reply<QueryResult>) -> bool,
-) -> Option<(Reply<QueryResult>, Position)> {
+) -> Option<(Reply<QueryResult>, ServerPosition)> {
     let mut responses = FuturesUnordered::new();
     for at in servers.all() {
         if at != except {
@@ -93,12 +93,12 @@ pub(crate) async fn ask_others(
 /// Sends a query to one server. Returns `None` if it fails or times out.
 pub(crate) async fn ask_one(
     servers: &Servers,
-    at: Position,
+    at: ServerPosition,
     query: &Query,
     options: &CallOptions,
 ) -> Option<Reply<QueryResult>> {
     let deadline = Instant::now() + options.timeout;
-    let client = servers.caller(at, deadline).await.ok()?;
+    let client = servers.client_at(at, deadline).await.ok()?;
 
     // The lookup of the host name may have used some of the time.
     let timeout = deadline.saturating_duration_since(Instant::now());
@@ -106,7 +106,7 @@ pub(crate) async fn ask_one(
     client.call(Call::query(Mode::Ap, query), &options).await.ok()
 }
 
-/// Returns a query that is cheap, and that every credential may make.
-pub(crate) fn probe() -> Query {
+/// Returns a query that every credential may make, for learning a server's standing.
+pub(crate) fn cheap_query() -> Query {
     Query::Leases { page: Page { limit: 1, ..Page::default() }, of: None }
 }

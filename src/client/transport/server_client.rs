@@ -380,12 +380,12 @@ mod tests {
     #[tokio::test]
     async fn after_a_timeout_no_other_idle_connection_is_used() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let caller = ServerClient::new(&listener.local_addr().unwrap().to_string()).unwrap();
+        let client = ServerClient::new(&listener.local_addr().unwrap().to_string()).unwrap();
         let (first, second, _silent) =
-            tokio::join!(caller.get("/", LONG), caller.get("/", LONG), respond(&listener, 2));
+            tokio::join!(client.get("/", LONG), client.get("/", LONG), respond(&listener, 2));
         assert!(first.is_ok() && second.is_ok());
 
-        assert_eq!(caller.get("/", Duration::from_millis(10)).await, Err(Cause::TimedOut));
-        assert!(caller.idle.take().is_none());
+        assert_eq!(client.get("/", Duration::from_millis(10)).await, Err(Cause::TimedOut));
+        assert!(client.idle.take().is_none());
     }
 }

@@ -23,7 +23,7 @@ use crate::event::MoveReason;
 use crate::transport::agreement::{Agreement, CONFIRM_TIMEOUT};
 use crate::transport::backoff::Backoff;
 use crate::transport::connection::{ResponseStart, StreamBody};
-use crate::transport::failover::{Position, SEARCH_PAUSE, is_timeout};
+use crate::transport::failover::{SEARCH_PAUSE, ServerPosition, is_timeout};
 use crate::transport::options::CallOptions;
 use crate::transport::request::{self, PreparedRequest};
 use crate::transport::response;
@@ -58,13 +58,13 @@ struct EventStream {
 impl EventStream {
     /// Opens a stream. An event longer than `event_len_max` ends the stream.
     async fn open(
-        caller: &ServerClient,
+        server: &ServerClient,
         mode: Mode,
         prepared: PreparedRequest,
         timeout: Duration,
         event_len_max: usize,
     ) -> Result<Self, Cause> {
-        let body = match caller.stream(prepared, timeout).await? {
+        let body = match server.stream(prepared, timeout).await? {
             ResponseStart::Stream(body) => body,
             ResponseStart::Whole(whole) => return Err(response::stream_failure(mode, &whole)),
         };
@@ -119,10 +119,10 @@ impl EventStream {
     }
 
     fn start_probe(&mut self) {
-        let Some(caller) = self.probed.clone() else { return };
+        let Some(server) = self.probed.clone() else { return };
         self.last_probe = Instant::now();
         // Any status counts as alive, because a proxy may not forward this path.
-        self.probe.spawn(async move { caller.get("/livez", PROBE_TIMEOUT).await.map(drop) });
+        self.probe.spawn(async move { server.get("/livez", PROBE_TIMEOUT).await.map(drop) });
     }
 }
 
@@ -185,9 +185,9 @@ pub(super) struct FailoverStream {
     stream: Option<EventStream>,
 
     /// The server that has the stream, or is asked next.
-    server: Position,
+    server: ServerPosition,
     /// The server at which the stream last worked.
-    last_working: Position,
+    last_working: ServerPosition,
     /// The reason why the stream has left `last_working`, if it has.
     move_reason: MoveReason,
 
@@ -200,9 +200,9 @@ pub(super) struct FailoverStream {
     is_interruption_reported: bool,
 
     /// The running search for a sure server, if any. Dropping it cancels the search.
-    search: JoinSet<Position>,
+    search: JoinSet<ServerPosition>,
     /// The result of the search, which is to be asked next.
-    sure_server: Option<Position>,
+    sure_server: Option<ServerPosition>,
     /// The earliest time for the next search. An endpoint may be a load balancer that routes the
     /// search to a sure server but the stream to an unsure one, which would cause a busy loop.
     next_search: Instant,
@@ -259,19 +259,20 @@ impl FailoverStream {
         // whole timeout (protocol H9, H10).
         if self.agreement.is_pending() {
             let limit = self.client.options().timeout.min(CONFIRM_TIMEOUT);
-            let caller = self.client.servers().caller(self.server, Instant::now() + limit).await?;
-            caller.get("/livez", limit).await?;
+            let server =
+                self.client.servers().client_at(self.server, Instant::now() + limit).await?;
+            server.get("/livez", limit).await?;
         } else if self.needs_probes {
             self.skip_silent_servers().await;
         }
 
         let mode = self.client.mode();
         let deadline = Instant::now() + self.client.options().timeout;
-        let caller = self.client.servers().caller(self.server, deadline).await?;
+        let server = self.client.servers().client_at(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let stream =
-            EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
-        self.stream = Some(EventStream { probed: Some(caller), ..stream });
+            EventStream::open(&server, mode, prepared, timeout, self.event_len_max).await?;
+        self.stream = Some(EventStream { probed: Some(server), ..stream });
 
         self.agreement = Agreement::default();
         self.has_opened = true;
@@ -320,8 +321,8 @@ impl FailoverStream {
         tokio::select! {
             event = stream.next() => {
                 // The idle connections to this server are probably broken too (protocol H8).
-                if event.is_err() && let Some(caller) = &stream.probed {
-                    caller.close_idle();
+                if event.is_err() && let Some(server) = &stream.probed {
+                    server.close_idle();
                 }
                 self.needs_probes = event.as_ref().is_err_and(is_timeout);
                 event
@@ -403,18 +404,18 @@ impl FailoverStream {
 /// is sure while the current one is not.
 async fn find_sure_server(
     client: Client,
-    current: Position,
+    current: ServerPosition,
     mut next_check: Instant,
     period: Duration,
-) -> Position {
+) -> ServerPosition {
     let servers = client.servers();
-    let probe = search::probe();
+    let query = search::cheap_query();
     let options = CallOptions::with_timeout(SEARCH_TIMEOUT);
     loop {
         sleep_until(next_check).await;
 
         // A server that does not respond is left to the stream's own probes.
-        if let Some(reply) = search::ask_one(servers, current, &probe, &options).await {
+        if let Some(reply) = search::ask_one(servers, current, &query, &options).await {
             let standing = Standing::of(&reply.provenance);
             if standing < Standing::Sure
                 && let Some(sure) =

@@ -27,7 +27,7 @@ use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep};
 
 use self::responsive::PROBE_DELAY;
-pub(crate) use self::servers::{Position, SEARCH_PAUSE, Servers};
+pub(crate) use self::servers::{SEARCH_PAUSE, ServerPosition, Servers};
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::backoff::Backoff;
 use super::call::Resend;
@@ -54,15 +54,15 @@ pub(crate) struct Attempts<'s> {
     resend: Resend,
     rounds: Rounds,
     /// The server at which the request began.
-    first: Position,
+    first: ServerPosition,
     /// The server of the attempt that is under way, or of the next attempt.
-    current: Position,
+    current: ServerPosition,
     backoff: Backoff,
     /// The most important failure of each server, by its URL, in the order of the attempts.
     failures: Vec<(String, Failure)>,
     agreement: Agreement,
     /// The latest server that has rejected the client (protocol H9).
-    rejected_at: Option<Position>,
+    rejected_at: Option<ServerPosition>,
     /// True if an earlier request has failed after a timeout, so that this one probes first.
     begins_with_probes: bool,
     /// True if the next attempt follows a timeout.
@@ -123,7 +123,7 @@ impl Attempts<'_> {
         }
 
         let lookup_deadline = Instant::now() + self.preparation_timeout();
-        let client = self.servers.caller(self.current, lookup_deadline).await?;
+        let client = self.servers.client_at(self.current, lookup_deadline).await?;
 
         // A frozen server still accepts connections, and would leave the outcome unknown. That is
         // worth a probe if the request could not be retried then, or will probably be rejected.
@@ -291,22 +291,22 @@ impl Attempts<'_> {
     }
 
     /// Returns the server of the latest attempt.
-    pub fn server(&self) -> Position {
+    pub fn server(&self) -> ServerPosition {
         self.current
     }
 
     /// Makes future requests start at a server, unless another request has moved the client.
-    pub fn prefer(&self, server: Position) {
+    pub fn prefer(&self, server: ServerPosition) {
         self.servers.move_on(self.first, server, MoveReason::Failed);
     }
 
     /// Records the failure of a hedged attempt that was still under way when the next one began.
-    pub fn record_late(&mut self, at: Position, error: CommandError) {
+    pub fn record_late(&mut self, at: ServerPosition, error: CommandError) {
         self.record(at, Failure::from(error));
     }
 
     /// Keeps a failure, unless its server already has a more important one.
-    fn record(&mut self, at: Position, failure: Failure) {
+    fn record(&mut self, at: ServerPosition, failure: Failure) {
         let server = self.servers.describe(at);
         let is_past_deadline = self.left().is_zero();
         let Some((_, kept)) = self.failures.iter_mut().find(|(known, _)| *known == server) else {

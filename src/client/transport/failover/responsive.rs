@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::servers::{Position, Servers};
+use super::servers::{ServerPosition, Servers};
 use crate::transport::backoff::Backoff;
 
 /// The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305). It keeps the
@@ -24,10 +24,10 @@ impl Servers {
     /// tried.
     pub async fn skip_silent(
         &self,
-        next: Position,
+        next: ServerPosition,
         backoff: &mut Backoff,
         limit: Duration,
-    ) -> Position {
+    ) -> ServerPosition {
         // The probes cover the rest of the round. In a new round, they leave out only the last
         // server, which is the one that has just timed out.
         let tried_in_round = backoff.attempts % self.count();
@@ -58,8 +58,8 @@ impl Servers {
         next
     }
 
-    async fn responds(&self, at: Position, deadline: Instant) -> bool {
-        let Ok(client) = self.caller(at, deadline).await else { return false };
+    async fn responds(&self, at: ServerPosition, deadline: Instant) -> bool {
+        let Ok(client) = self.client_at(at, deadline).await else { return false };
 
         // Any status counts, because a proxy may not forward this path.
         client.get("/livez", deadline.saturating_duration_since(Instant::now())).await.is_ok()

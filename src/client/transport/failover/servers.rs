@@ -42,7 +42,7 @@ pub(crate) struct Servers {
     /// The seed of the order of a host name's addresses. `None` keeps the resolver's order.
     address_seed: Option<u64>,
     /// The server that the next request tries first.
-    last_good: Mutex<Position>,
+    last_good: Mutex<ServerPosition>,
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
     /// True if a request has failed after a timeout, so that the next one has to begin with probes.
@@ -50,13 +50,13 @@ pub(crate) struct Servers {
     /// The time at which a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
-    without_majority: Mutex<Vec<Position>>,
+    without_majority: Mutex<Vec<ServerPosition>>,
     /// False while lists are unsure, so that a polling client logs only one warning.
     pub was_list_sure: AtomicBool,
     /// The limit on revocations in the background, which must not flood a failed cluster.
     pub revocations: Semaphore,
     /// The limit on releases for each server, so that a server that hangs delays no other.
-    releases: Mutex<BTreeMap<Position, Arc<Semaphore>>>,
+    releases: Mutex<BTreeMap<ServerPosition, Arc<Semaphore>>>,
     events: EventHandler,
 }
 
@@ -74,7 +74,7 @@ struct EndpointServers {
 /// When a host name's addresses change, a position may refer to a different server. This is
 /// harmless, because the order is only an optimisation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
+pub(crate) struct ServerPosition {
     pub(super) endpoint: usize,
     pub(super) address: usize,
 }
@@ -135,11 +135,11 @@ impl Servers {
     }
 
     /// Returns all servers, based on the addresses resolved so far.
-    pub fn all(&self) -> Vec<Position> {
+    pub fn all(&self) -> Vec<ServerPosition> {
         let mut all = Vec::new();
         for (endpoint, client) in self.endpoints().enumerate() {
             for address in 0..client.host().address_count() {
-                all.push(Position { endpoint, address });
+                all.push(ServerPosition { endpoint, address });
             }
         }
         all
@@ -152,9 +152,9 @@ impl Servers {
 
     /// Returns a client of the server at a position. Fails if its host name is not resolved by the
     /// deadline.
-    pub async fn caller(
+    pub async fn client_at(
         &self,
-        at: Position,
+        at: ServerPosition,
         deadline: Instant,
     ) -> Result<Arc<ServerClient>, Cause> {
         let EndpointServers { named, by_address } = &self.endpoints[at.endpoint];
@@ -173,7 +173,7 @@ impl Servers {
     }
 
     /// Picks the address that a position refers to, among the addresses of its host name.
-    pub(super) fn address(&self, addresses: &[SocketAddr], at: Position) -> SocketAddr {
+    pub(super) fn address(&self, addresses: &[SocketAddr], at: ServerPosition) -> SocketAddr {
         // The host name may have lost addresses since the position was chosen.
         let index = at.address % addresses.len();
         let Some(seed) = self.address_seed else { return addresses[index] };
@@ -190,7 +190,7 @@ impl Servers {
     }
 
     /// Returns the URL of a server for messages, with its address if the name has several.
-    pub fn describe(&self, at: Position) -> String {
+    pub fn describe(&self, at: ServerPosition) -> String {
         let named = &self.endpoints[at.endpoint].named;
         match &*named.host().known() {
             [] | [_] => named.url().to_owned(),
@@ -204,25 +204,25 @@ impl Servers {
 
     /// Returns the server to ask after this one has failed. Also has the host name of the failed
     /// server looked up again, because the server may have moved.
-    pub fn after(&self, failed: Position) -> Position {
+    pub fn after(&self, failed: ServerPosition) -> ServerPosition {
         self.endpoints[failed.endpoint].named.host().refresh_after_failure();
         self.following(failed)
     }
 
     /// Returns the next server in the ring.
-    pub(super) fn following(&self, at: Position) -> Position {
+    pub(super) fn following(&self, at: ServerPosition) -> ServerPosition {
         let host = self.endpoints[at.endpoint].named.host();
         if at.address + 1 < host.address_count() {
-            Position { endpoint: at.endpoint, address: at.address + 1 }
+            ServerPosition { endpoint: at.endpoint, address: at.address + 1 }
         } else {
-            Position { endpoint: (at.endpoint + 1) % self.endpoints.len(), address: 0 }
+            ServerPosition { endpoint: (at.endpoint + 1) % self.endpoints.len(), address: 0 }
         }
     }
 }
 
 /// The state that one request leaves for the others.
 impl Servers {
-    pub fn last_good(&self) -> Position {
+    pub fn last_good(&self) -> ServerPosition {
         *lock(&self.last_good)
     }
 
@@ -236,7 +236,7 @@ impl Servers {
 
     /// Makes future requests start at `to`, unless the client has already left `from`. The
     /// condition prevents a late response from undoing a newer failover.
-    pub fn move_on(&self, from: Position, to: Position, reason: MoveReason) {
+    pub fn move_on(&self, from: ServerPosition, to: ServerPosition, reason: MoveReason) {
         let mut last_good = lock(&self.last_good);
         if *last_good != from || from == to {
             return;
@@ -250,7 +250,7 @@ impl Servers {
     }
 
     /// Reports, once, that the client is staying with a server that cannot reach a majority.
-    pub fn report_no_majority(&self, at: Position) {
+    pub fn report_no_majority(&self, at: ServerPosition) {
         let mut reported = lock(&self.without_majority);
         if !reported.contains(&at) {
             reported.push(at);
@@ -261,7 +261,7 @@ impl Servers {
 
     /// Records that a server reaches a majority, so that the next loss of the majority is reported
     /// again.
-    pub fn note_majority(&self, at: Position) {
+    pub fn note_majority(&self, at: ServerPosition) {
         lock(&self.without_majority).retain(|reported| *reported != at);
     }
 
@@ -281,7 +281,7 @@ impl Servers {
     /// Dropping the permit lets the next release through.
     pub async fn release_turn(
         &self,
-        at: Position,
+        at: ServerPosition,
         deadline: Instant,
     ) -> Result<OwnedSemaphorePermit, Cause> {
         let turns = {

@@ -15,9 +15,9 @@ use crate::transport::backoff::{PAUSE_MAX, PAUSE_MIN};
 const LONG: Duration = Duration::from_secs(60);
 
 fn servers(count: usize) -> Servers {
-    let callers =
+    let clients =
         (1..=count).map(|port| ServerClient::new(&format!("http://127.0.0.1:{port}")).unwrap());
-    Servers::new(callers.collect(), EventHandler::default())
+    Servers::new(clients.collect(), EventHandler::default())
 }
 
 fn not_applied<T>() -> Result<T, CommandError> {
@@ -240,7 +240,7 @@ async fn silent_servers_and_one_more(silent: usize) -> (Servers, Vec<TcpListener
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
     let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string());
-    let callers = addresses.map(|address| ServerClient::new(&address).unwrap()).collect();
+    let clients = addresses.map(|address| ServerClient::new(&address).unwrap()).collect();
 
     let last = listeners.pop().unwrap();
     tokio::spawn(async move {
@@ -249,7 +249,7 @@ async fn silent_servers_and_one_more(silent: usize) -> (Servers, Vec<TcpListener
         socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
         std::future::pending::<()>().await;
     });
-    (Servers::new(callers, EventHandler::default()), listeners)
+    (Servers::new(clients, EventHandler::default()), listeners)
 }
 
 #[tokio::test]
@@ -317,7 +317,8 @@ fn shuffled_clients_use_every_order_of_a_names_addresses() {
     let mut servers = servers(1);
     let orders = (0..500).map(|_| {
         servers.shuffle();
-        [0, 1, 2].map(|address| servers.address(&addresses, Position { endpoint: 0, address }))
+        [0, 1, 2]
+            .map(|address| servers.address(&addresses, ServerPosition { endpoint: 0, address }))
     });
     assert_eq!(std::collections::BTreeSet::from_iter(orders).len(), 6);
 }
