@@ -84,9 +84,9 @@ pub use crate::entries::{
 };
 pub use crate::error::{AccessError, CallError, Cause, Causes, CommandError, Error, IoError};
 pub use crate::event::{ClientEvent, LeaseLoss, MoveReason};
-pub use crate::leases::bindings::NameLoss;
 pub use crate::leases::lease::Lease;
 pub use crate::leases::requests::CreatedLease;
+pub use crate::leases::status::NameLoss;
 pub use crate::recipes::config::{ConfigCopy, SharedConfig};
 pub use crate::recipes::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::recipes::error::RecipeError;

@@ -1,21 +1,13 @@
-//! Tracks the entries that a client believes its lease holds, and decides what to do when a server
-//! disagrees (protocol H1, H2, H11). This module does no I/O.
+//! Tracks the entries that a lease should hold, and decides what to do when a server disagrees.
+//! This module does no I/O. `status.rs` lists the states through which an entry goes.
 //!
-//! An entry is *bound* from when the owner registers or joins through the lease until the entry is
-//! released or lost. Meanwhile, its [`EntryStatus`] changes as follows:
+//! For example, Alice registers x with the fencing token 7, and x is `Held`. Her lease is lost, so
+//! x is `Missing`, and the lost lease becomes a *previous lease*. The repair (`repair.rs`)
+//! registers x under the next lease, and x is `Held` again, with the fencing token 12.
 //!
-//! | from | to | cause |
-//! |---|---|---|
-//! | `Held` | `Missing` | the lease is replaced, or a server lacks an entry that may be restored |
-//! | `Held` | `Lost` | a server lacks an entry that must not be restored |
-//! | `Missing` | `Twin` | a *twin*, another process, has since joined as the same member |
-//! | `Missing`, `Twin` | `Held` | the repair has bound the entry again |
-//! | `Missing` | `Lost` | the name has another owner by now |
-//! | any | `Lost` | the owner releases the entry |
-//!
-//! A *digest* is a hash of a set of fencing tokens or revisions, which lets a keep-alive compare
-//! all entries cheaply. A *previous lease* is a lease of this client that was lost. A *stray* is a
-//! grant that nobody uses but that may still exist, so that it has to be deleted.
+//! An entry is identified by its [`Holder`]: a name and its owner, or a group and its member. A
+//! *digest* is a hash of a set of fencing tokens or revisions, which lets a keep-alive compare all
+//! entries cheaply. A *stray* is a grant that nobody uses but that may still exist.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,89 +17,20 @@ use quorate_api::{
 };
 use tokio::sync::watch;
 
+use super::status::{EntryState, EntryStatus, NameLoss, Recovery};
 use crate::event::ClientEvent;
 
 /// The number of previous leases that a client recognises as its own.
 const PREVIOUS_LEASES_MAX: usize = 64;
 
-/// The reason why a name was lost although its owner is alive.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "each variant describes its fields")]
-pub enum NameLoss {
-    /// The name was taken over or unregistered. In each variant, `was` identifies the lost entry.
-    #[error("the name was taken over or unregistered")]
-    Ended { was: Holder },
-    /// A membership from [`Group::join_once`](crate::Group::join_once) was deleted by another
-    /// client.
-    #[error("the member was removed from its group")]
-    Removed { was: Holder },
-    /// `ap`: the name was granted twice, and this grant has lost.
-    #[error("the name was granted twice, and {} keeps it", .0.winner.owner)]
-    Conflict(ConflictRecord),
-    /// `ap`: the client tried to register the name again, but it has another owner now.
-    #[error("the name was taken by {}", .current.holder_text())]
-    Taken { was: Holder, current: Entry },
-    /// `ap`: the server does not list the grant, and this lease never registers names again.
-    #[error("the server that keeps the lease alive does not list the name under this owner")]
-    Unconfirmed { was: Holder },
-}
-
-/// A client's reaction when the registry no longer has its lease, or has never seen one of its
-/// names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Recovery {
-    /// Nothing: the loss is final, and the owner has to stop.
-    Never,
-    /// The client creates a new lease if necessary, and binds its entries again.
-    BindAgain,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum EntryStatus {
-    /// The current lease holds the entry, as far as the client knows.
-    Held,
-    /// The entry has to be bound again.
-    Missing,
-    /// A twin holds the membership: another process joined later as the same member.
-    Twin,
-    /// The entry was lost or released, and is no longer bound.
-    Lost(Box<NameLoss>),
-}
-
-/// The state of a bound entry, which its owner can watch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct EntryState {
-    pub status: EntryStatus,
-    /// The fencing token of the latest grant.
-    pub token: Token,
-}
-
-/// The digests that a server and this client have computed for the same lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct DigestPair {
-    pub server: TokenDigest,
-    pub client: TokenDigest,
-}
-
-/// A keep-alive's reason for not confirming a fencing token.
-enum Absence<'a> {
-    /// `ap`: the name was granted twice, and the other grant has won.
-    Conflict(&'a ConflictRecord),
-    /// The grant was deleted.
-    Ended,
-    /// `ap`: the server neither has the grant, nor knows that it was deleted.
-    Unconfirmed,
-}
-
 /// The entries bound to one lease and its replacements.
 ///
-/// Invariants, which hold because every change goes through [`Bindings::set`]:
+/// Invariants, which hold because every change goes through [`Bindings::set_status`]:
 /// - `tokens` and `digest` contain exactly the fencing tokens of the `Held` entries. None belongs
-///   to a previous lease, because a server would report such a token as ended, and the name would be
-///   lost.
+///   to a previous lease, because a server would report such a token as ended, and the name would
+///   be lost.
 /// - `meta_digest` covers exactly the revisions of the same entries.
-/// - `missing` contains exactly the other entries.
+/// - `missing` contains exactly the `Missing` and `Twin` entries. A `Lost` entry is removed.
 /// - A name that is known to be deleted is lost permanently. Registering it again could take it
 ///   from its next owner, or undo an operator's work.
 #[derive(Debug)]
@@ -117,23 +40,25 @@ pub(super) struct Bindings {
     pub members_rejoin: bool,
 
     entries: BTreeMap<Holder, Binding>,
+
+    // Indexes of `entries`.
     tokens: BTreeMap<Token, Holder>,
     digest: TokenDigest,
+    meta_digest: TokenDigest,
     missing: BTreeSet<Holder>,
 
-    meta_digest: TokenDigest,
     /// The server's `meta_digest` in the last keep-alive, until it has been compared.
     reported_meta: Option<TokenDigest>,
-    /// The last values of `meta_digest` for which no metadata was outdated. They differ if another
-    /// client has bound entries to the lease.
+    /// The two metadata digests when a comparison last found nothing outdated. They may differ,
+    /// because another client can bind entries to the lease, and are not compared again.
     checked_meta: Option<DigestPair>,
 
     /// The leases that were lost, oldest first. A server may still show their entries.
     previous_leases: VecDeque<LeaseId>,
-    /// Grants that the lease may still hold although nobody uses them. They have to be deleted.
+    /// The fencing tokens of the strays of each entry. No set is empty.
     strays: BTreeMap<Holder, BTreeSet<Token>>,
 
-    /// The losses that the owner has not read yet.
+    /// The losses that the application has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
     /// The conflict records of the last response, which the next keep-alive acknowledges.
     seen_conflicts: Vec<RecordId>,
@@ -150,6 +75,7 @@ struct Binding {
     state: watch::Sender<EntryState>,
 }
 
+/// Binding and releasing entries.
 impl Bindings {
     pub fn new(recovery: Recovery) -> Self {
         Self {
@@ -170,48 +96,6 @@ impl Bindings {
         }
     }
 
-    pub fn digest(&self) -> TokenDigest {
-        self.digest
-    }
-
-    pub fn tokens(&self) -> Vec<Token> {
-        self.tokens.keys().copied().collect()
-    }
-
-    pub fn seen_conflicts(&self) -> Vec<RecordId> {
-        self.seen_conflicts.clone()
-    }
-
-    pub fn is_previous_lease(&self, lease: &LeaseId) -> bool {
-        self.previous_leases.contains(lease)
-    }
-
-    /// Returns the previous leases and then `current`, which may itself be lost but is listed once.
-    pub fn all_leases(&self, current: &LeaseId) -> Vec<LeaseId> {
-        let mut leases = Vec::from(self.previous_leases.clone());
-        leases.retain(|previous| previous != current);
-        leases.push(current.clone());
-        leases
-    }
-
-    /// Returns whether a listed membership belongs to a twin: a process that joined as the same
-    /// member after this client. Rejoining would take the membership from that twin, which would
-    /// then take it back.
-    pub fn is_later_twin(&self, listed: &Entry, current: &LeaseId) -> bool {
-        // A membership without a lease has no process that could yield, and would never expire.
-        let Some(lease) = &listed.lease else { return false };
-        if lease == current || self.is_previous_lease(lease) {
-            return false;
-        }
-
-        // An older fencing token belongs to a predecessor, which is dead or will yield to this
-        // client. An equal one does not, because in `cp` a twin inherits this client's token.
-        match self.entries.get(&listed.holder) {
-            Some(binding) => listed.token >= binding.state.borrow().token,
-            None => true,
-        }
-    }
-
     /// Adds an entry that a command has bound to a lease. Returns a receiver for the entry's state.
     pub fn bind(
         &mut self,
@@ -219,7 +103,7 @@ impl Bindings {
         action: Action,
         lease: &LeaseId,
     ) -> watch::Receiver<EntryState> {
-        // A new binding starts as missing, so that `set` below adds it to the digests.
+        // A new binding starts as missing, so that `set_status` adds it to the digests.
         let unbound = EntryState { status: EntryStatus::Missing, token: entry.token };
         let binding = self.entries.entry(entry.holder.clone()).or_insert_with(|| Binding {
             action: action.clone(),
@@ -232,11 +116,11 @@ impl Bindings {
         self.losses.remove(&entry.holder);
         // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants.
         self.strays.remove(&entry.holder);
-        self.set(&entry.holder, self.status_under(lease), Some(entry));
+        self.set_status(&entry.holder, self.status_under(lease), Some(entry));
         receiver
     }
 
-    /// Records the owner's last command for an entry, if the entry is bound.
+    /// Records the application's last command for an entry, if the entry is bound.
     pub fn set_action(&mut self, holder: &Holder, action: Action) {
         if let Some(binding) = self.entries.get_mut(holder) {
             // Drop the condition, because repeating a takeover could displace a later owner.
@@ -244,29 +128,82 @@ impl Bindings {
         }
     }
 
-    /// Records the grant that the client received when it registered or joined again.
-    pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
-        let status = self.status_under(lease);
-        let is_held = status == EntryStatus::Held;
-        let Some(before) = self.set(&entry.holder, status, Some(&entry)) else {
-            // The owner released the entry while the request was in flight.
-            self.add_stray(entry.holder, entry.token);
-            return;
-        };
-        if is_held && before.status != EntryStatus::Held {
-            self.events.push(ClientEvent::Restored(Box::new(entry)));
-        }
-    }
-
-    /// Returns the status of a new grant. Its lease may have been lost during the request.
-    fn status_under(&self, lease: &LeaseId) -> EntryStatus {
-        if self.is_previous_lease(lease) { EntryStatus::Missing } else { EntryStatus::Held }
-    }
-
     /// Forgets an entry. Returns its last state, if it was bound.
     pub fn release(&mut self, holder: &Holder) -> Option<EntryState> {
         let loss = NameLoss::Ended { was: holder.clone() };
-        self.set(holder, EntryStatus::Lost(Box::new(loss)), None)
+        self.set_status(holder, EntryStatus::Lost(Box::new(loss)), None)
+    }
+
+    pub fn take_loss(&mut self) -> Option<NameLoss> {
+        self.losses.pop_first().map(|(_, loss)| loss)
+    }
+
+    pub fn take_events(&mut self) -> Vec<ClientEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// Sets the status of a bound entry, and updates the indexes. A server's copy of the entry also
+    /// sets its fencing token and revision. Returns the previous state, or `None` if the entry is
+    /// not bound.
+    fn set_status(
+        &mut self,
+        holder: &Holder,
+        status: EntryStatus,
+        server_copy: Option<&Entry>,
+    ) -> Option<EntryState> {
+        let binding = self.entries.get_mut(holder)?;
+        let before = binding.state.borrow().clone();
+        debug_assert!(!matches!(before.status, EntryStatus::Lost(_)), "{holder:?} stayed bound");
+
+        // Take the entry out of the indexes. Toggling a digest removes a value that it contains.
+        let was_missing = self.missing.remove(holder);
+        if before.status == EntryStatus::Held {
+            debug_assert!(!was_missing, "{holder:?} was both held and missing");
+            self.tokens.remove(&before.token);
+            self.digest.toggle(before.token);
+            self.meta_digest.toggle(&binding.revision);
+        }
+
+        // Change the entry, and wake its watchers if that makes a difference.
+        let mut state = EntryState { status, token: before.token };
+        if let Some(entry) = server_copy {
+            state.token = entry.token;
+            binding.revision = entry.revision.clone();
+        }
+        if state != before {
+            binding.state.send_replace(state.clone());
+        }
+
+        // Put the entry into the indexes of its new status.
+        match state.status {
+            EntryStatus::Held => {
+                self.tokens.insert(state.token, holder.clone());
+                self.digest.toggle(state.token);
+                self.meta_digest.toggle(&binding.revision);
+            }
+            EntryStatus::Missing | EntryStatus::Twin => {
+                self.missing.insert(holder.clone());
+            }
+            EntryStatus::Lost(_) => {
+                self.entries.remove(holder);
+            }
+        }
+        Some(before)
+    }
+}
+
+/// Keep-alives, which reveal the entries that are gone (protocol H1).
+impl Bindings {
+    pub fn digest(&self) -> TokenDigest {
+        self.digest
+    }
+
+    pub fn tokens(&self) -> Vec<Token> {
+        self.tokens.keys().copied().collect()
+    }
+
+    pub fn seen_conflicts(&self) -> Vec<RecordId> {
+        self.seen_conflicts.clone()
     }
 
     /// Applies the response to a keep-alive.
@@ -312,16 +249,19 @@ impl Bindings {
     }
 
     fn mark_missing(&mut self, holder: Holder) {
-        self.set(&holder, EntryStatus::Missing, None);
+        self.set_status(&holder, EntryStatus::Missing, None);
         self.events.push(ClientEvent::Missing(holder));
     }
 
-    /// Unbinds an entry, and queues the loss for the owner.
-    fn lose(&mut self, name: &Holder, loss: NameLoss) {
-        self.set(name, EntryStatus::Lost(Box::new(loss.clone())), None);
-        self.losses.insert(name.clone(), loss);
+    /// Unbinds an entry, and queues the loss for the application.
+    fn lose(&mut self, holder: &Holder, loss: NameLoss) {
+        self.set_status(holder, EntryStatus::Lost(Box::new(loss.clone())), None);
+        self.losses.insert(holder.clone(), loss);
     }
+}
 
+/// Previous leases.
+impl Bindings {
     /// Records the loss of the lease. Every entry has to be bound to the next lease.
     pub fn lose_lease(&mut self, lease: LeaseId) {
         debug_assert_eq!(self.recovery, Recovery::BindAgain, "this lease has no successor");
@@ -333,7 +273,69 @@ impl Bindings {
 
         let held = Vec::from_iter(self.tokens.values().cloned());
         for holder in held {
-            self.set(&holder, EntryStatus::Missing, None);
+            self.set_status(&holder, EntryStatus::Missing, None);
+        }
+    }
+
+    pub fn is_previous_lease(&self, lease: &LeaseId) -> bool {
+        self.previous_leases.contains(lease)
+    }
+
+    /// Returns the previous leases and then `current`, which may itself be lost but is listed once.
+    pub fn all_leases(&self, current: &LeaseId) -> Vec<LeaseId> {
+        let mut leases = Vec::from(self.previous_leases.clone());
+        leases.retain(|previous| previous != current);
+        leases.push(current.clone());
+        leases
+    }
+
+    /// Returns the status of a new grant. Its lease may have been lost during the request.
+    fn status_under(&self, lease: &LeaseId) -> EntryStatus {
+        if self.is_previous_lease(lease) { EntryStatus::Missing } else { EntryStatus::Held }
+    }
+}
+
+/// Missing entries, which the repair binds again (protocol H2).
+impl Bindings {
+    /// Returns the entries that the lease does not hold.
+    pub fn missing(&self) -> Vec<Holder> {
+        self.missing.iter().cloned().collect()
+    }
+
+    /// Returns the command that binds an entry again, if the entry is still missing.
+    pub fn action_if_missing(&self, holder: &Holder) -> Option<Action> {
+        if self.missing.contains(holder) { Some(self.entries[holder].action.clone()) } else { None }
+    }
+
+    /// Records the grant that the client received when it registered or joined again.
+    pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
+        let status = self.status_under(lease);
+        let is_held = status == EntryStatus::Held;
+        let Some(before) = self.set_status(&entry.holder, status, Some(&entry)) else {
+            // The application released the entry while the request was in flight.
+            self.add_stray(entry.holder, entry.token);
+            return;
+        };
+        if is_held && before.status != EntryStatus::Held {
+            self.events.push(ClientEvent::Restored(Box::new(entry)));
+        }
+    }
+
+    /// Returns whether a listed membership belongs to a *later twin*: a process that joined as the
+    /// same member after this client. Rejoining would take the membership from that twin, which
+    /// would then take it back.
+    pub fn is_later_twin(&self, listed: &Entry, current: &LeaseId) -> bool {
+        // A membership without a lease has no process that could yield, and would never expire.
+        let Some(lease) = &listed.lease else { return false };
+        if lease == current || self.is_previous_lease(lease) {
+            return false;
+        }
+
+        // An older fencing token belongs to an earlier twin, which is dead or will yield to this
+        // client. In `cp`, a later twin inherits this client's fencing token, so a tie counts.
+        match self.entries.get(&listed.holder) {
+            Some(binding) => listed.token >= binding.state.borrow().token,
+            None => true,
         }
     }
 
@@ -351,7 +353,7 @@ impl Bindings {
 
     /// Records that a missing name could not be registered again, because it has another owner.
     /// `stray` is the abandoned grant, if it could not be deleted yet.
-    pub fn lose_to(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
+    pub fn lose_to_new_owner(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
         if !self.missing.contains(name) {
             return;
         }
@@ -367,23 +369,16 @@ impl Bindings {
         if !self.missing.contains(member) {
             return;
         }
-        let before = self.set(member, EntryStatus::Twin, None);
+        let before = self.set_status(member, EntryStatus::Twin, None);
         if before.is_some_and(|before| before.status != EntryStatus::Twin) {
             self.events.push(ClientEvent::Twin(member.clone()));
         }
     }
+}
 
-    /// Returns the entries that the lease does not hold.
-    pub fn missing(&self) -> Vec<Holder> {
-        self.missing.iter().cloned().collect()
-    }
-
-    /// Returns the command that binds an entry again, if the entry is still missing.
-    pub fn action_if_missing(&self, holder: &Holder) -> Option<Action> {
-        if self.missing.contains(holder) { Some(self.entries[holder].action.clone()) } else { None }
-    }
-
-    /// Returns whether the last keep-alive suggests outdated metadata. Each one counts only once.
+/// Outdated metadata, whose last update was lost with an `ap` server (protocol H11).
+impl Bindings {
+    /// Returns whether the last keep-alive suggests outdated metadata, and then forgets its digest.
     pub fn take_meta_mismatch(&mut self) -> bool {
         let Some(reported) = self.reported_meta.take() else { return false };
         let digests = DigestPair { server: reported, client: self.meta_digest };
@@ -391,7 +386,7 @@ impl Bindings {
         digests.server != digests.client && !is_checked && !self.tokens.is_empty()
     }
 
-    /// Compares all entries that a server lists for the lease with what the owner last wrote.
+    /// Compares all entries that a server lists for the lease with what was last written.
     /// Returns those whose metadata is outdated.
     pub fn compare_meta(&mut self, listed: &[Entry]) -> Vec<Entry> {
         let mut outdated = Vec::new();
@@ -401,7 +396,7 @@ impl Bindings {
                 Some(Action::Register { meta, .. } | Action::Join { meta, .. })
                     if meta == entry.meta =>
                 {
-                    self.set(&entry.holder, EntryStatus::Held, Some(entry));
+                    self.set_status(&entry.holder, EntryStatus::Held, Some(entry));
                 }
                 // A join has no condition, so it could bring back a member that must not rejoin.
                 Some(Action::Join { .. }) if !self.members_rejoin => {}
@@ -418,11 +413,14 @@ impl Bindings {
         outdated
     }
 
-    /// Returns the owner's last command for the entry with this fencing token, if it is still held.
+    /// Returns the last command for the entry with this fencing token, if it is still held.
     pub fn action_if_held(&self, token: Token) -> Option<Action> {
         self.tokens.get(&token).map(|holder| self.entries[holder].action.clone())
     }
+}
 
+/// Strays, which the repair deletes.
+impl Bindings {
     pub fn add_stray(&mut self, holder: Holder, token: Token) {
         self.strays.entry(holder).or_default().insert(token);
     }
@@ -444,60 +442,21 @@ impl Bindings {
             self.strays.remove(holder);
         }
     }
+}
 
-    pub fn take_loss(&mut self) -> Option<NameLoss> {
-        self.losses.pop_first().map(|(_, loss)| loss)
-    }
+/// The digests that a server and this client have computed for the same lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DigestPair {
+    pub server: TokenDigest,
+    pub client: TokenDigest,
+}
 
-    pub fn take_events(&mut self) -> Vec<ClientEvent> {
-        std::mem::take(&mut self.events)
-    }
-
-    /// Sets the status of a bound entry, and its fencing token and revision if a server has shown
-    /// the entry. Returns the previous state, or `None` if the entry is not bound.
-    fn set(
-        &mut self,
-        holder: &Holder,
-        status: EntryStatus,
-        shown: Option<&Entry>,
-    ) -> Option<EntryState> {
-        let binding = self.entries.get_mut(holder)?;
-        let before = binding.state.borrow().clone();
-        debug_assert!(!matches!(before.status, EntryStatus::Lost(_)), "{holder:?} stayed bound");
-
-        // Take the entry out of the indexes. Toggling a digest removes a value that it contains.
-        let was_missing = self.missing.remove(holder);
-        if before.status == EntryStatus::Held {
-            debug_assert!(!was_missing, "{holder:?} was both held and missing");
-            self.tokens.remove(&before.token);
-            self.digest.toggle(before.token);
-            self.meta_digest.toggle(&binding.revision);
-        }
-
-        // Change the entry, and wake its owner if that makes a difference.
-        let mut state = EntryState { status, token: before.token };
-        if let Some(entry) = shown {
-            state.token = entry.token;
-            binding.revision = entry.revision.clone();
-        }
-        if state != before {
-            binding.state.send_replace(state.clone());
-        }
-
-        // Put the entry into the indexes of its new status.
-        match state.status {
-            EntryStatus::Held => {
-                self.tokens.insert(state.token, holder.clone());
-                self.digest.toggle(state.token);
-                self.meta_digest.toggle(&binding.revision);
-            }
-            EntryStatus::Missing | EntryStatus::Twin => {
-                self.missing.insert(holder.clone());
-            }
-            EntryStatus::Lost(_) => {
-                self.entries.remove(holder);
-            }
-        }
-        Some(before)
-    }
+/// A keep-alive's reason for not confirming a fencing token.
+enum Absence<'a> {
+    /// `ap`: the name was granted twice, and the other grant has won.
+    Conflict(&'a ConflictRecord),
+    /// The grant was deleted.
+    Ended,
+    /// `ap`: the server neither has the grant, nor knows that it was deleted.
+    Unconfirmed,
 }

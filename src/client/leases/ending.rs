@@ -3,8 +3,8 @@
 //!
 //! In `cp`, one successful request is enough. In `ap`, all servers are asked concurrently. During a
 //! network partition, each side may have a grant of this client, and a deletion on one side does
-//! not reach the other. These requests bypass failover, because a server that lacks a previous lease
-//! is not a reason to move the client.
+//! not reach the other. These requests bypass failover, because a server that lacks a previous
+//! lease is not a reason to move the client.
 //!
 //! Thousands of leases may end together. Each request therefore waits for a *turn*, which is a
 //! permit that limits the number of concurrent releases.
@@ -37,7 +37,7 @@ struct ServerResult {
     result: Result<Reply<Outcome>, CommandError>,
 }
 
-/// Revokes a lease that its owner has given up, and retries for as long as the lease may exist.
+/// Revokes a lease that the application has given up, and retries for as long as it may exist.
 pub(crate) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Duration) {
     let expiry = Instant::now() + ttl + EXPIRY_MARGIN;
     loop {

@@ -1,5 +1,5 @@
 //! Lets only one request at a time change an entry of a lease. Otherwise a repair in the background
-//! could overtake a newer write of the owner, and undo it.
+//! could overtake a newer write of the application, and undo it.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! The public interface of a lease that is kept alive in the background.
 //!
 //! A [`Lease`] is a handle. It shares a [`LeaseRenewer`] with a background task, which sends the
-//! keep-alives and restores entries. This file has the owner's side: creating the lease, checking
-//! its deadline, *binding* entries to it (registering or joining under it), and releasing them.
+//! keep-alives and restores entries. This file has the application's side: creating the lease,
+//! checking its deadline, *binding* entries to it (registering or joining), and releasing them.
 //!
 //! A lease that was lost and replaced is a *previous lease*. A *stray* is a grant that nobody uses
 //! but that may still exist, and that the background task deletes.
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::bindings::{EntryState, EntryStatus, NameLoss, Recovery};
 use super::ending;
 use super::entry_locks::EntryGuard;
 use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
+use super::status::{EntryState, EntryStatus, NameLoss, Recovery};
 use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
 use crate::error::{Cause, Causes, Error};
@@ -150,7 +150,7 @@ impl Lease {
     /// Waits until the lease is permanently lost. The owner must then stop all work that depends on
     /// it.
     pub async fn lost(&self) -> LeaseLoss {
-        let mut receiver = self.renewer.loss.subscribe();
+        let mut receiver = self.renewer.final_loss.subscribe();
         let loss = receiver.wait_for(Option::is_some).await.expect("this lease keeps the sender");
         loss.expect("the wait ends only with a loss")
     }

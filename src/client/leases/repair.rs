@@ -1,4 +1,4 @@
-//! Makes the entries of a lease what its owner wants them to be (protocol H2, H11, H12).
+//! Makes the entries of a lease what the application wants them to be (protocol H2, H11, H12).
 //!
 //! Keep-alives only detect differences, and record them in the lease's `Bindings`. The repair runs
 //! after each keep-alive, and removes three kinds of difference:
@@ -7,8 +7,8 @@
 //! - A *stray*, which is a grant that nobody uses but that may still exist, is deleted.
 //! - Outdated metadata, whose last update was lost with an `ap` server, is written again.
 //!
-//! Each repair locks its entry, so that it cannot overtake a newer write of the owner. A repair
-//! also yields to a *later twin*: another process that has since joined as the same member.
+//! Each repair locks its entry, so that it cannot overtake a newer write of the application. A
+//! repair also yields to a *later twin*: another process that has since joined as the same member.
 
 use std::time::Duration;
 
@@ -77,8 +77,8 @@ impl LeaseRenewer {
             return Ok(());
         }
 
-        // During the waits above, the owner may have released or bound the entry, and the lease may
-        // have been lost.
+        // During the waits above, the application may have released or bound the entry, and the
+        // lease may have been lost.
         let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
         if self.bindings().is_previous_lease(lease) {
             return Ok(());
@@ -92,7 +92,7 @@ impl LeaseRenewer {
                 let Some(Rejection::NameTaken { current }) = error.rejection() else {
                     return Err(error);
                 };
-                // The owner may have registered the name with the next lease meanwhile.
+                // The application may have registered the name with the next lease meanwhile.
                 if current.lease != Some(self.id()) {
                     self.give_up(&holder, current).await;
                 }
@@ -103,14 +103,14 @@ impl LeaseRenewer {
 
     /// Gives up a name that has a new owner.
     async fn give_up(&self, name: &Holder, current: &Entry) {
-        // Delete the old grant before notifying the owner, whose process may then exit.
+        // Delete the old grant before notifying the application, whose process may then exit.
         let mut stray = self.bindings().abandoned_grant(name, current);
         if let Some(token) = stray
             && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.delete_grant(name, token)).await
         {
             stray = None;
         }
-        self.change_bindings(|bindings| bindings.lose_to(name, current.clone(), stray));
+        self.change_bindings(|bindings| bindings.lose_to_new_owner(name, current.clone(), stray));
     }
 
     /// Locks an entry, and deletes its strays. This must precede a new registration, which would
@@ -150,7 +150,7 @@ impl LeaseRenewer {
         Ok(status.entries)
     }
 
-    /// Repeats the owner's last write of an entry.
+    /// Repeats the application's last write of an entry.
     async fn write_again(&self, entry: Entry, lease: &LeaseId) -> Result<(), Error> {
         let _guard = self.locks.lock(&entry.holder).await;
         if self.has_later_twin(&entry.holder, lease).await? {

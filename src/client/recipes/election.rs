@@ -18,8 +18,8 @@ use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, ident};
 use crate::error::Error;
 use crate::event::LeaseLoss;
-use crate::leases::bindings::{EntryStatus, NameLoss};
 use crate::leases::lease::{BoundEntry, Lease};
+use crate::leases::status::{EntryStatus, NameLoss};
 use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
 /// `cp`: the time that a candidate waits on a watch before it tries to register again, in case the

@@ -71,7 +71,7 @@ pub(crate) async fn ask_others(
     except: ServerPosition,
     query: &Query,
     options: &CallOptions,
-    is_wanted: impl Fn(&Reply<QueryResult>) -> bool,
+    mut is_wanted: impl FnMut(&Reply<QueryResult>) -> bool,
 ) -> Option<(Reply<QueryResult>, ServerPosition)> {
     let mut responses = FuturesUnordered::new();
     for at in servers.all() {
