@@ -1,8 +1,9 @@
 //! Hedged requests (Dean and Barroso, "The Tail at Scale", 2013; protocol H10).
 //!
 //! A client cannot tell a slow server from a dead one. If it cancelled each slow attempt, it might
-//! never get a response on a slow network. A *hedged* request therefore leaves a slow attempt
-//! running while it asks the next server, and takes the first success.
+//! never get a response on a slow network. A *hedged* request therefore gives each attempt only a
+//! head start. An attempt that takes longer is *slow*: it keeps running while the next server is
+//! asked, and the first success counts. As for any request, [`Attempts`] chooses the servers.
 //!
 //! For example, a read has 2 s. Server 1 has not responded after 1 s, so the read also goes to
 //! server 2. Server 1 responds after 1.2 s, which ends the request and cancels the second attempt.
@@ -26,8 +27,8 @@ use crate::transport::options::CallOptions;
 use crate::transport::server_client::ServerClient;
 
 impl Client {
-    /// Sends a hedged request, which takes at most `time_limit`. The next server is asked after
-    /// half of the remaining time, but after `delay_max` at the latest.
+    /// Sends a hedged request, which takes at most `time_limit`. A head start is usually half of
+    /// the remaining time, and at most `delay_max`.
     ///
     /// The request must be safe to apply several times, even after this function has returned.
     pub(crate) async fn call_hedged<T, E: CallError>(
@@ -40,25 +41,20 @@ impl Client {
         let mut attempts = self.attempts(time_limit, call.resend);
         let mut slow = SlowAttempts { running: FuturesUnordered::new(), failures: Vec::new() };
 
+        // Try one server after another, and meanwhile listen to the slow attempts so far.
         let late_success = loop {
-            // Race the next attempt, and the backoff after it, against the slow attempts so far.
-            let mut still_running = None;
-            let next_attempt = async {
-                let result = ask_next(&mut attempts, &send, delay_max, &mut still_running).await;
-                attempts.finish(result).await
-            };
-            let final_result = tokio::select! {
+            let step = tokio::select! {
                 biased;
                 Some(success) = slow.next_success() => break Some(success),
-                final_result = next_attempt => final_result,
+                step = try_next_server(&mut attempts, &send, delay_max) => step,
             };
-            if let Some(attempt) = still_running {
+            if let Some(attempt) = step.slow_attempt {
                 slow.running.push(attempt);
             }
 
-            match final_result {
+            match step.request_result {
                 Some(Ok(value)) => return Ok((value, attempts.server())),
-                // No new attempt follows. This error is premature while slow attempts are running.
+                // No new attempt follows, but a slow one may still succeed.
                 Some(Err(_)) => break slow.next_success().await,
                 None => continue,
             }
@@ -97,38 +93,69 @@ impl Client {
     }
 }
 
-/// Starts an attempt at the next server, and waits for it until it is time to ask another server.
-///
-/// A slower attempt is left in `still_running`, and is provisionally reported as timed out and not
-/// applied. The caller must record its real outcome before the whole request fails.
-async fn ask_next<T, F: Future<Output = EndedAttempt<T>>>(
+/// The state of a request after one more server was tried.
+struct HedgeStep<T, F> {
+    /// The result of the whole request, or `None` if another server should be tried.
+    request_result: Option<Result<T, Error>>,
+    /// The attempt at this server, if it is still running.
+    slow_attempt: Option<Pin<Box<F>>>,
+}
+
+/// Tries the next server, and then waits for the backoff if another server follows.
+async fn try_next_server<T, F: Future<Output = EndedAttempt<T>>>(
     attempts: &mut Attempts<'_>,
     send: impl Fn(Arc<ServerClient>, ServerPosition, Duration) -> F,
     delay_max: Duration,
-    still_running: &mut Option<Pin<Box<F>>>,
-) -> Result<T, CommandError> {
-    let Attempt { client, timeout: share, .. } =
-        attempts.next().await.map_err(CommandError::NotApplied)?;
+) -> HedgeStep<T, F> {
+    match start_and_wait(attempts, send, delay_max).await {
+        AttemptState::Ended(result) => {
+            HedgeStep { request_result: attempts.finish(result).await, slow_attempt: None }
+        }
+        AttemptState::Slow(attempt) => {
+            // Failover moves on only after a failure, so report a provisional one. `call_hedged`
+            // records the real outcome before the whole request fails.
+            let provisional = Err(CommandError::NotApplied(Cause::TimedOut));
+            let request_result = attempts.finish(provisional).await;
+            HedgeStep { request_result, slow_attempt: Some(attempt) }
+        }
+    }
+}
 
-    // The attempt may run until the deadline. The server's share of the time only decides when the
-    // next server is asked.
+/// The state of an attempt when the client stops waiting for it alone.
+enum AttemptState<T, F> {
+    Ended(Result<T, CommandError>),
+    Slow(Pin<Box<F>>),
+}
+
+/// Starts an attempt at the next server, and waits until it ends or its head start is over.
+async fn start_and_wait<T, F: Future<Output = EndedAttempt<T>>>(
+    attempts: &mut Attempts<'_>,
+    send: impl Fn(Arc<ServerClient>, ServerPosition, Duration) -> F,
+    delay_max: Duration,
+) -> AttemptState<T, F> {
+    let Attempt { client, timeout: share, .. } = match attempts.next().await {
+        Ok(attempt) => attempt,
+        Err(cause) => return AttemptState::Ended(Err(CommandError::NotApplied(cause))),
+    };
+
+    // The attempt may run until the deadline. The server's share only limits its head start.
     let left = attempts.left();
     let mut attempt = Box::pin(send(client.clone(), attempts.server(), left));
-    let delay = share.min(delay_max);
+    let head_start = share.min(delay_max);
 
-    // No time would be left for another server.
-    if delay >= left {
-        return attempt.await.result;
+    // If no time would be left for another server, there is nothing to hedge with.
+    if head_start >= left {
+        return AttemptState::Ended(attempt.await.result);
     }
 
-    if let Ok(ended) = timeout(delay, &mut attempt).await {
-        return ended.result;
+    match timeout(head_start, &mut attempt).await {
+        Ok(ended) => AttemptState::Ended(ended.result),
+        Err(_) => {
+            // If the attempt's connection is dead, the idle ones probably are dead too.
+            client.close_idle();
+            AttemptState::Slow(attempt)
+        }
     }
-
-    // If the attempt is slow because its connection is dead, the idle ones probably are dead too.
-    client.close_idle();
-    *still_running = Some(attempt);
-    Err(CommandError::NotApplied(Cause::TimedOut))
 }
 
 /// The result of one attempt, and the server that it went to.

@@ -7,17 +7,20 @@
 //! - A *share* is the part of the remaining time that one server gets, usually half.
 //! - A server is *silent* if it lets an attempt time out.
 //! - A *probe* is a `GET /livez`. It changes nothing, so a failed probe is never "unknown".
+//! - A *local rejection*, such as `unauthorized`, may be due to one server's configuration. The
+//!   request then asks the other servers for their [`Agreement`].
 //!
 //! For example, a join has 8 s and three servers. Server 1 is silent for its share of 4 s, and may
 //! have applied the join. A join is idempotent, so the client probes servers 2 and 3, and retries
 //! at the first that responds. If all retries fail, the outcome is unknown because of server 1.
 //!
-//! [`servers`] has the state that all requests share, and [`responsive`] skips silent servers.
+//! [`servers`] has the state that all requests share, [`responsive`] skips silent servers, and
+//! [`failures`] combines the failed attempts into one error.
 
+mod failures;
 mod responsive;
 mod servers;
 
-use std::cmp::Reverse;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,13 +29,14 @@ use std::time::Duration;
 use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep};
 
+use self::failures::{Failure, Failures};
 use self::responsive::PROBE_DELAY;
 pub(crate) use self::servers::{SEARCH_PAUSE, ServerPosition, Servers};
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::backoff::Backoff;
 use super::call::Resend;
 use super::server_client::ServerClient;
-use crate::error::{Cause, Causes, CommandError, Error};
+use crate::error::{Cause, CommandError, Error};
 use crate::event::MoveReason;
 
 /// The remaining time is not split if an attempt would get less than this.
@@ -43,29 +47,29 @@ const WRONG_CLUSTER_ROUNDS: usize = 3;
 
 /// The attempts of one request.
 ///
-/// - The deadline never moves. Every timeout and pause is taken from [`left`](Self::left), so the
-///   request ends by its deadline however many servers fail.
-/// - An attempt that may have been applied is never forgotten. A later failure proves nothing about
-///   that attempt, so it must not turn "unknown" into "not applied" (protocol C3).
+/// The deadline never moves. Every timeout and pause is taken from [`left`](Self::left), so the
+/// request ends by its deadline however many servers fail.
 #[derive(Debug)]
 pub(crate) struct Attempts<'s> {
     servers: &'s Servers,
     deadline: Instant,
     resend: Resend,
     rounds: Rounds,
-    /// The server at which the request began.
+
+    /// The server at which the request began, or to which its probes have moved the client.
     first: ServerPosition,
     /// The server of the attempt that is under way, or of the next attempt.
     current: ServerPosition,
     backoff: Backoff,
-    /// The most important failure of each server, by its URL, in the order of the attempts.
-    failures: Vec<(String, Failure)>,
+    failures: Failures,
+
     agreement: Agreement,
-    /// The latest server that has rejected the client (protocol H9).
+    /// The server of the latest local rejection (protocol H9).
     rejected_at: Option<ServerPosition>,
+
     /// True if an earlier request has failed after a timeout, so that this one probes first.
     begins_with_probes: bool,
-    /// True if the next attempt follows a timeout.
+    /// True if probes should choose the server of the next attempt, because it follows a timeout.
     needs_probes: bool,
     /// True if any attempt of this request has timed out.
     has_timed_out: bool,
@@ -91,7 +95,7 @@ impl Servers {
     /// Starts the attempts of one request, whose deadline is `timeout` from now.
     pub fn attempts(&self, timeout: Duration, resend: Resend, rounds: Rounds) -> Attempts<'_> {
         let first = self.last_good();
-        let begins_with_probes = self.needs_probes.load(Relaxed);
+        let begins_with_probes = self.next_request_probes.load(Relaxed);
 
         Attempts {
             servers: self,
@@ -101,7 +105,7 @@ impl Servers {
             first,
             current: first,
             backoff: Backoff::default(),
-            failures: Vec::new(),
+            failures: Failures::default(),
             agreement: Agreement::default(),
             rejected_at: None,
             begins_with_probes,
@@ -125,8 +129,8 @@ impl Attempts<'_> {
         let lookup_deadline = Instant::now() + self.preparation_timeout();
         let client = self.servers.client_at(self.current, lookup_deadline).await?;
 
-        // A frozen server still accepts connections, and would leave the outcome unknown. That is
-        // worth a probe if the request could not be retried then, or will probably be rejected.
+        // A frozen server still accepts connections, and would leave the outcome unknown. So probe
+        // first if the request could not be retried then, or if it will probably be rejected.
         let has_one_chance = self.resend == Resend::IfNotApplied;
         let is_risky =
             has_one_chance && self.servers.count() > 1 && !client.has_responded_recently();
@@ -150,16 +154,19 @@ impl Attempts<'_> {
     fn share(&self) -> Duration {
         let left = self.left();
         if self.servers.count() == 1 || left <= 2 * SPLIT_MIN {
-            left
-        } else if self.replaces_probe() {
-            PROBE_DELAY
-        } else if self.resend.is_hedged() {
-            left / 2
-        } else {
-            // This attempt is cancelled when its share is over, so the share has to be long enough
-            // for a distant server.
-            (2 * self.servers.command_time()).clamp(left / 2, left)
+            return left;
         }
+
+        // A hedged attempt keeps running after its share, so a short share does it no harm.
+        if self.replaces_probe() {
+            return PROBE_DELAY;
+        }
+        if self.resend.is_hedged() {
+            return left / 2;
+        }
+
+        // Any other attempt is cancelled, so its share has to be long enough for a distant server.
+        (2 * self.servers.command_time()).clamp(left / 2, left)
     }
 
     /// Returns the timeout of the host name lookup, or of the probe, that precedes an attempt.
@@ -167,8 +174,9 @@ impl Attempts<'_> {
         if self.agreement.is_pending() { self.share().min(CONFIRM_TIMEOUT) } else { self.share() }
     }
 
-    /// Returns whether the next attempt is a keep-alive that is sent in place of a probe. A server
-    /// may respond to probes and still be unable to renew a lease (protocol H10).
+    /// Returns whether the next attempt is sent in place of a probe. After a timeout, a keep-alive
+    /// goes to the untried servers in quick succession, because a server may respond to probes and
+    /// still be unable to renew a lease (protocol H10).
     fn replaces_probe(&self) -> bool {
         let is_slow_keep_alive = self.resend == Resend::Promptly && self.has_timed_out;
         let untried = self.servers.count().saturating_sub(self.backoff.attempts);
@@ -187,7 +195,7 @@ impl Attempts<'_> {
         if self.begins_with_probes {
             self.prefer(self.current);
             self.first = self.current;
-            self.servers.needs_probes.store(false, Relaxed);
+            self.servers.next_request_probes.store(false, Relaxed);
         }
     }
 }
@@ -220,12 +228,8 @@ impl Attempts<'_> {
             return None;
         }
 
-        // The request has failed, and the rest of this function helps the next request. Only every
-        // other request begins with probes, because a slow network may need all of its time.
-        if self.has_timed_out && !self.begins_with_probes {
-            self.servers.needs_probes.store(true, Relaxed);
-        }
-
+        // The request has failed. Give the next request a better start.
+        self.plan_probes_of_next_request();
         if is_rejected_by_all && let Some(rejecting) = self.rejected_at {
             // A write that reaches a silent server first has an unknown outcome, so a caller that
             // retries would never learn that it is rejected.
@@ -236,6 +240,14 @@ impl Attempts<'_> {
             self.servers.move_on(slow, self.servers.after(slow), MoveReason::Failed);
         }
         Some(Err(self.error()))
+    }
+
+    /// Makes the next request begin with probes if this failed request has met a silent server.
+    /// Only every other request does so, because a slow network may need all of a request's time.
+    fn plan_probes_of_next_request(&self) {
+        if self.has_timed_out && !self.begins_with_probes {
+            self.servers.next_request_probes.store(true, Relaxed);
+        }
     }
 
     /// Adds the current server's failure to the agreement. Returns true once every server was
@@ -279,8 +291,7 @@ impl Attempts<'_> {
         }
 
         // Waiting does not help a client whose endpoints all belong to other clusters.
-        let is_misdirected =
-            self.failures.iter().all(|(_, failure)| failure.cause.is_wrong_cluster());
+        let is_misdirected = self.failures.are_all_from_other_clusters();
         if is_misdirected && self.backoff.attempts >= WRONG_CLUSTER_ROUNDS * count {
             return false;
         }
@@ -289,7 +300,10 @@ impl Attempts<'_> {
         self.current = self.servers.after(self.current);
         true
     }
+}
 
+/// The results so far, which a hedged request also uses for its slow attempts.
+impl Attempts<'_> {
     /// Returns the server of the latest attempt.
     pub fn server(&self) -> ServerPosition {
         self.current
@@ -305,62 +319,15 @@ impl Attempts<'_> {
         self.record(at, Failure::from(error));
     }
 
-    /// Keeps a failure, unless its server already has a more important one.
     fn record(&mut self, at: ServerPosition, failure: Failure) {
         let server = self.servers.describe(at);
         let is_past_deadline = self.left().is_zero();
-        let Some((_, kept)) = self.failures.iter_mut().find(|(known, _)| *known == server) else {
-            self.failures.push((server, failure));
-            return;
-        };
-
-        // Of two equally important failures the later one is kept, unless the deadline has cut its
-        // attempt short. Such an attempt explains less than the earlier one.
-        let is_tie = failure.rank() == kept.rank();
-        if failure.rank() > kept.rank() || (is_tie && !is_past_deadline) {
-            debug_assert!(
-                failure.may_be_applied || !kept.may_be_applied,
-                "forgot an attempt at {server} that may have been applied"
-            );
-            *kept = failure;
-        }
+        self.failures.record(server, failure, is_past_deadline);
     }
 
-    /// Combines the failures into the error of the request. At least one attempt must have failed.
+    /// Returns the error of the request. At least one attempt must have failed.
     pub fn error(&self) -> Error {
-        let mut failures = self.failures.clone();
-        failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
-
-        // One attempt that may have been applied makes the whole request unknown (protocol C3).
-        let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
-        let by_server = failures.into_iter().map(|(server, failure)| (server, failure.cause));
-        let causes = Causes::of_all(by_server.collect());
-        if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
-    }
-}
-
-/// A failed attempt.
-#[derive(Clone, Debug)]
-struct Failure {
-    /// True if the outcome of the attempt is unknown.
-    may_be_applied: bool,
-    cause: Cause,
-}
-
-impl Failure {
-    /// Returns a key that is greater for a more important failure. An unknown outcome outranks
-    /// every failure that was not applied, whatever their causes are.
-    fn rank(&self) -> (bool, u8) {
-        (self.may_be_applied, self.cause.rank())
-    }
-}
-
-impl From<CommandError> for Failure {
-    fn from(error: CommandError) -> Self {
-        match error {
-            CommandError::NotApplied(cause) => Self { may_be_applied: false, cause },
-            CommandError::Unknown(cause) => Self { may_be_applied: true, cause },
-        }
+        self.failures.to_error()
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Servers {
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
     /// True if a request has failed after a timeout, so that the next one has to begin with probes.
-    pub(super) needs_probes: AtomicBool,
+    pub(super) next_request_probes: AtomicBool,
     /// The time at which a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
@@ -90,7 +90,7 @@ impl Servers {
             address_seed: None,
             last_good: Mutex::default(),
             command_time: Mutex::default(),
-            needs_probes: AtomicBool::new(false),
+            next_request_probes: AtomicBool::new(false),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
             was_list_sure: AtomicBool::new(true),
