@@ -8,8 +8,10 @@
 //! - [`shares`]: what a worker concludes from the pool's entries
 //! - [`readiness`]: whether a worker should get shards
 //! - [`worker`], [`run`]: a worker's state, and the loop that starts and stops claims
+//! - [`announce`]: keeps the worker's state in the group of workers up to date
 //! - [`claim`]: one shard, from its registration to its release
 
+mod announce;
 mod claim;
 mod readiness;
 mod run;

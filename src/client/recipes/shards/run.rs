@@ -1,31 +1,34 @@
-//! A running worker: it announces its state, and starts and stops claims to match its share.
+//! The main loop of a worker, which starts and stops claims to match its share.
 //!
 //! The worker watches the pool's entries, and derives a [`PoolView`] from them. The view says how
 //! many shards the worker should own (its *share*), and which shards are free. A [`Claim`] handles
-//! one shard, from its registration to its release. Meanwhile, the worker *announces* its state in
-//! the metadata of its membership, from which the other workers compute their shares.
+//! one shard, from its registration to its release.
+//!
+//! For example, a worker owns all 4 shards when a second worker becomes ready. Its share drops to
+//! 2, so it stops its two newest claims. The second worker sees two free shards, and claims them.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{Entry, Filter};
-use tokio::time::{Instant, sleep, timeout};
 
-use super::RETRY_PAUSE;
 use super::claim::{Claim, Shard};
 use super::shares::{Assignment, PoolMeta, PoolView, WorkerState};
 use super::worker::PoolWorker;
-use crate::error::Error;
-use crate::recipes::error::{RecipeError, may_retry};
-use crate::recipes::group::{Group, HeldMembership};
+use crate::recipes::error::RecipeError;
+use crate::recipes::group::HeldMembership;
 use crate::recipes::random;
+use crate::watches::local_copy::LocalCopy;
 
-/// The interval at which a worker checks whether its state has changed.
-const CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// The claims of a worker. Dropping them cancels their handlers.
+struct Claims<R> {
+    /// One future for each claim, which does its work and returns the index of its shard.
+    running: FuturesUnordered<R>,
+    /// The handles with which the claims are stopped, oldest first.
+    handles: Vec<Claim>,
+}
 
 impl PoolWorker<'_> {
     /// Works until `shutdown` completes or an error occurs, and then hands the shards over.
@@ -45,128 +48,74 @@ impl PoolWorker<'_> {
         };
         let mut copy = pool.client.holders_copy(filter, pool.ttl);
         let mut membership = None;
+        let mut claims = Claims { running: FuturesUnordered::new(), handles: Vec::new() };
 
-        // The claims, oldest first, and one future for each of them.
-        let mut claims = Vec::<Claim>::new();
-        let mut running = FuturesUnordered::new();
+        // The handover follows even after an error. The first error is the result.
+        let run_claim = |claim: Claim| claim.run(self, &handler);
+        let worked = self.work(&mut copy, &mut membership, &mut claims, run_claim, shutdown).await;
+        let handed_over = self.hand_over(membership.as_ref(), &mut claims).await;
 
-        // Rebalance whenever the pool has changed or a claim has ended. This is a block of its own,
-        // so that an error also leads to the handover below.
-        let work = async {
-            let mut shutdown = pin!(shutdown);
-            let mut announcing = pin!(self.announce(&mut membership));
-            loop {
-                tokio::select! {
-                    entries = copy.changed() => self.update_view(&entries?),
-                    Some(ended) = running.next() => {
-                        let ended: Result<usize, RecipeError> = ended;
-                        let index = ended?;
-                        claims.retain(|claim| claim.index != index);
-                    }
-                    Err(error) = &mut announcing => return Err(error.into()),
-                    () = &mut shutdown => return Ok(()),
+        if let Some(membership) = membership {
+            let _ = membership.leave().await;
+        }
+        worked.and(handed_over)
+    }
+
+    /// Rebalances whenever the pool has changed or a claim has ended, until `shutdown` or an error.
+    /// Meanwhile, the worker joins the group of workers, and announces its state there.
+    async fn work<R: Future<Output = Result<usize, RecipeError>>>(
+        &self,
+        copy: &mut LocalCopy,
+        membership: &mut Option<HeldMembership>,
+        claims: &mut Claims<R>,
+        run_claim: impl Fn(Claim) -> R,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), RecipeError> {
+        let mut shutdown = pin!(shutdown);
+        let mut announcing = pin!(self.announce(membership));
+        loop {
+            tokio::select! {
+                entries = copy.changed() => self.update_view(&entries?),
+                Some(ended) = claims.running.next() => {
+                    let index = ended?;
+                    claims.handles.retain(|claim| claim.index != index);
                 }
-                for index in self.rebalance(&claims) {
-                    let claim = Claim::new(index);
-                    running.push(claim.clone().run(self, &handler));
-                    claims.push(claim);
-                }
+                Err(error) = &mut announcing => return Err(error.into()),
+                () = &mut shutdown => return Ok(()),
             }
-        };
-        let mut result: Result<(), RecipeError> = work.await;
 
-        // A stopping worker has no share, so the others take each shard as soon as it is free.
-        for claim in &claims {
+            for index in self.rebalance(&claims.handles) {
+                let claim = Claim::new(index);
+                claims.running.push(run_claim(claim.clone()));
+                claims.handles.push(claim);
+            }
+        }
+    }
+
+    /// Stops all claims, and waits for each of them, even if another has failed.
+    async fn hand_over<R: Future<Output = Result<usize, RecipeError>>>(
+        &self,
+        membership: Option<&HeldMembership>,
+        claims: &mut Claims<R>,
+    ) -> Result<(), RecipeError> {
+        for claim in &claims.handles {
             claim.stop();
         }
-        if let Some(membership) = &membership {
-            membership.set_meta(PoolMeta::encode(pool.count, Some(WorkerState::Stopping)))?;
+
+        // A stopping worker has no share, so the others take each shard as soon as it is free.
+        if let Some(membership) = membership {
+            membership.set_meta(PoolMeta::encode(self.pool.count, Some(WorkerState::Stopping)))?;
         }
 
-        // Wait for every claim, even after an error. The first error is the result.
-        while let Some(ended) = running.next().await {
+        let mut result = Ok(());
+        while let Some(ended) = claims.running.next().await {
             if let Err(error) = ended
                 && result.is_ok()
             {
                 result = Err(error);
             }
         }
-
-        if let Some(membership) = membership {
-            let _ = membership.leave().await;
-        }
         result
-    }
-
-    /// Joins the group of workers, and keeps this worker's state in it up to date. The membership
-    /// is stored in `membership`, so that the caller still has it after cancelling this future.
-    async fn announce(&self, membership: &mut Option<HeldMembership>) -> Result<Infallible, Error> {
-        let mut views = self.view.subscribe();
-        let mut announced = WorkerState::Starting;
-        let mut held = membership.insert(self.join(announced).await?);
-        let joined_at = Instant::now();
-        let mut announced_at = joined_at;
-        loop {
-            let _ = timeout(CHECK_PERIOD, views.changed()).await;
-            let Some(listed_as) = views.borrow().listed_as else { continue };
-
-            // A failing worker has a share only if no worker is ready. The fault may then lie with
-            // the whole pool, and be over as soon as a handler works again.
-            let has_share = matches!(views.borrow().assignment, Assignment::Share(_));
-            if listed_as == WorkerState::Failing && has_share {
-                self.history().recover(Instant::now());
-            }
-
-            // Announce a new state. Also repeat one that is not listed after a while, because a
-            // delayed write can restore an earlier state (protocol H10).
-            let state = self.state(joined_at);
-            let is_outdated = listed_as != state && announced_at.elapsed() >= RETRY_PAUSE;
-            if state == announced && !is_outdated {
-                continue;
-            }
-
-            if state == WorkerState::Failing && state != announced {
-                tracing::warn!(
-                    group = %self.pool.group,
-                    retry_in = ?self.history().withdrawal(Instant::now()).unwrap_or_default(),
-                    "all handlers of this worker fail, so it leaves its shards to ready workers"
-                );
-                // Rejoin at the back, to be the last to get a shard that does not divide evenly.
-                let _ = membership.take().expect("the worker has joined").leave().await;
-                held = membership.insert(self.join(state).await?);
-            } else {
-                held.set_meta(PoolMeta::encode(self.pool.count, Some(state)))?;
-            }
-            announced = state;
-            announced_at = Instant::now();
-        }
-    }
-
-    fn state(&self, joined_at: Instant) -> WorkerState {
-        if self.history().withdrawal(Instant::now()).is_some() {
-            WorkerState::Failing
-        } else if joined_at.elapsed() < self.pool.ready_after {
-            WorkerState::Starting
-        } else if matches!(self.view.borrow().assignment, Assignment::StandBy(_)) {
-            WorkerState::Standby
-        } else {
-            WorkerState::Ready
-        }
-    }
-
-    /// Joins the group of workers, and retries through an outage.
-    async fn join(&self, state: WorkerState) -> Result<HeldMembership, Error> {
-        let workers = Group::new(&self.pool.client, &self.pool.group)?;
-        let meta = PoolMeta::encode(self.pool.count, Some(state));
-        loop {
-            match workers.join(self.member.as_str(), &meta, self.pool.ttl).await {
-                Err(error) if may_retry(&error) => {
-                    tracing::warn!(%error, "cannot join the pool yet; retrying")
-                }
-                result => return result,
-            }
-            sleep(RETRY_PAUSE).await;
-        }
     }
 
     /// Publishes a new view, and logs it if the worker has a new reason to wait.
