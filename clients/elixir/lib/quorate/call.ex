@@ -3,13 +3,9 @@ defmodule Quorate.Call do
   # Tries an idempotent request at one server after another, until a server gives a final response
   # or the deadline passes (protocol H10).
   #
-  # A call runs in a process of its own, and alternates between `try_next/1` and `await/2`. Each
-  # attempt is a linked process, so the end of the call cancels the remaining attempts.
-  #
-  # - A *hedged* request leaves its earlier attempts in flight, because their servers may only be
-  #   slow. Any other request cancels an attempt before it starts the next one.
-  # - After a timeout, the call probes the untried servers, so that it waits for one silent server
-  #   but not for each.
+  # A call runs in a process of its own, and alternates between two steps. `try_next/1` starts
+  # whatever `Quorate.Call.Schedule` chooses, which is an attempt or probes. `await/2` then waits
+  # for a result. Each attempt is a linked process, so the end of the call cancels the rest.
   #
   # For example, servers 1 and 2 of three are silent, and a read has 1,800 ms. The call waits 600 ms
   # for server 1. It then probes server 2, and server 3 after another 50 ms. Server 3 responds and
@@ -17,7 +13,7 @@ defmodule Quorate.Call do
 
   alias Quorate.{Agreement, ClientConfig, Clock, Limiter, Probes, Request, Response}
   alias Quorate.{Search, Servers, Spawn}
-  alias Quorate.Call.Attempts
+  alias Quorate.Call.{Attempts, Schedule}
 
   @typedoc """
   - `timeout`, `deadline`: the duration of the whole call in ms, and its end.
@@ -25,9 +21,9 @@ defmodule Quorate.Call do
   - `mark`: the client's preferred server at the start. The call changes the preference on success
     only if no other call has done so since.
   - `attempts`: the attempts so far.
-  - `agreement`: the servers' results since one of them has rejected the client.
-  - `probes`: `:due` from the start of an attempt until it fails without a timeout, and `:running`
-    while probes are in flight. No attempt starts while they are.
+  - `agreement`: the servers' results since one has rejected the client; see `Quorate.Agreement`.
+  - `probes`: `:due` as soon as an attempt starts, in case its server turns out to be silent. A
+    failure without a timeout resets it to `:not_needed`. No attempt starts while it is `:running`.
   """
   @type t :: %__MODULE__{
           config: ClientConfig.t(),
@@ -43,12 +39,6 @@ defmodule Quorate.Call do
   @enforce_keys [:config, :request, :timeout, :deadline, :begins_with_probes]
   defstruct @enforce_keys ++
               [mark: nil, attempts: %Attempts{}, agreement: %{}, probes: :not_needed]
-
-  # The longest wait in ms for a hedged attempt before the next server is asked too.
-  @hedge_delay_max 1_000
-  # The intervals in ms at which a call without an idle server checks for new addresses.
-  @address_poll 10
-  @address_poll_while_running 100
 
   @doc "Returns `{:ok, status, body, origin}`, or `{:error, why}`."
   def run(config, %Request{} = request, timeout) do
@@ -69,84 +59,22 @@ defmodule Quorate.Call do
 
   ## Starting attempts
 
+  defp try_next(%{probes: :running} = call), do: await(call, time_left(call))
+
   defp try_next(call) do
-    cond do
-      call.probes == :running -> await(call, time_left(call))
-      should_probe?(call) -> start_probes(call)
-      true -> try_idle_server(call)
+    case Schedule.next(call) do
+      {:attempt, server, times} ->
+        start_attempt(call, server, Clock.monotonic() + times.timeout)
+        attempts = Attempts.started(call.attempts, server)
+        await(%{call | attempts: attempts, probes: :due}, times.wait)
+
+      {:probe, candidates} ->
+        start_probes(call, candidates)
+        await(%{call | probes: :running}, time_left(call))
+
+      {:pause, time} ->
+        await(%{call | probes: :not_needed}, time)
     end
-  end
-
-  # A rejection becomes final only after every server was asked, so probes must not skip any.
-  defp should_probe?(call),
-    do: call.probes == :due and call.agreement == %{} and not replaces_probe?(call)
-
-  # Returns true if the next attempt is a keep-alive that gets only the head start of a probe. A
-  # server may respond to probes and still be unable to renew a lease.
-  defp replaces_probe?(%{attempts: attempts} = call) do
-    untried = Enum.count(idle_servers(call), &(Attempts.count(attempts, &1) == 0))
-
-    Request.keep_alive?(call.request) and Attempts.in_flight?(attempts) and
-      call.agreement == %{} and untried > 1
-  end
-
-  # The probes have a process of their own, so that a slow response to a hedged attempt still
-  # counts.
-  defp start_probes(%{config: config, deadline: deadline} = call) do
-    parent = self()
-    candidates = Attempts.least_tried(call.attempts, idle_servers(call))
-
-    Spawn.link(fn ->
-      silent = Probes.silent(config, candidates, div(Clock.time_left(deadline), 2))
-      send(parent, {:silent, silent})
-    end)
-
-    await(%{call | probes: :running}, time_left(call))
-  end
-
-  defp try_idle_server(%{attempts: attempts} = call) do
-    case idle_servers(call) do
-      # A DNS lookup may still return another address.
-      [] ->
-        poll =
-          if Attempts.in_flight?(attempts), do: @address_poll_while_running, else: @address_poll
-
-        await(%{call | probes: :not_needed}, poll)
-
-      [server | others] ->
-        {timeout, delay} = attempt_times(call, others)
-        start_attempt(call, server, Clock.monotonic() + timeout)
-        await(%{call | attempts: Attempts.started(attempts, server), probes: :due}, delay)
-    end
-  end
-
-  # Returns the servers that may get the next attempt, the least tried first.
-  defp idle_servers(call) do
-    # After a rejection, each server is asked only once, unless one of them disagrees.
-    asked = if Agreement.undisputed(call.agreement), do: Map.keys(call.agreement), else: []
-    Attempts.idle(call.attempts, Servers.list(call.config) -- asked)
-  end
-
-  # Returns the timeout of an attempt, and how long to wait for it before asking another server.
-  defp attempt_times(call, others) do
-    if Request.hedged?(call.request),
-      do: {time_left(call), hedge_delay(call, others)},
-      else: {write_timeout(call, others), time_left(call)}
-  end
-
-  defp hedge_delay(call, others) do
-    # The first server probably works, so it gets a third of the time. The rest is shared.
-    shares = if call.attempts.first == nil, do: 3, else: length(others) + 1
-    delay_max = if replaces_probe?(call), do: Probes.delay(), else: @hedge_delay_max
-    min(div(time_left(call), shares), delay_max)
-  end
-
-  defp write_timeout(call, others) do
-    left = time_left(call)
-    share = if others == [] or almost_over?(call), do: left, else: div(left, 2)
-
-    # The attempt will be cancelled, so it needs enough time for a distant server.
-    share |> max(2 * Servers.write_time(call.config)) |> min(left)
   end
 
   defp start_attempt(%{config: config, request: request, agreement: agreement}, server, deadline) do
@@ -166,9 +94,20 @@ defmodule Quorate.Call do
     end)
   end
 
+  # The probes have a process of their own, so that a slow response to an earlier attempt still
+  # counts.
+  defp start_probes(%{config: config, deadline: deadline}, candidates) do
+    parent = self()
+
+    Spawn.link(fn ->
+      silent = Probes.silent(config, candidates, div(Clock.time_left(deadline), 2))
+      send(parent, {:silent, silent})
+    end)
+  end
+
   ## Handling results
 
-  # Waits up to `time` ms for a result, and then starts the next attempt.
+  # Waits for a result. If there is none within `time` ms, the next server gets its turn.
   defp await(call, time) do
     receive do
       {:final, status, body, origin} ->
@@ -201,20 +140,21 @@ defmodule Quorate.Call do
   end
 
   defp record_failure(call, server, failure) do
-    attempts = Attempts.failed(call.attempts, server, failure, late: almost_over?(call))
+    attempts = Attempts.failed(call.attempts, server, failure, late: Schedule.almost_over?(call))
     agreement = Agreement.record(call.agreement, server, failure.response)
     probes = if call.probes == :due and not failure.timed_out, do: :not_needed, else: call.probes
     %{call | attempts: attempts, agreement: agreement, probes: probes}
   end
 
-  defp retry(%{attempts: attempts} = call) do
-    if not Attempts.in_flight?(attempts) and Agreement.unanimous(call.agreement, call.config) do
-      give_up(call)
-    else
-      round = Attempts.count(attempts, List.first(idle_servers(call)))
-      await(call, Request.backoff(call.request, round, overloaded: attempts.overloaded))
-    end
+  # Backs off before the next attempt, unless every server was asked and a rejection stands.
+  defp retry(call) do
+    if not Attempts.in_flight?(call.attempts) and
+         Agreement.unanimous(call.agreement, call.config),
+       do: give_up(call),
+       else: await(call, Schedule.backoff(call))
   end
+
+  ## Ending without a final response
 
   defp give_up(call) do
     case Agreement.undisputed(call.agreement) do
@@ -230,8 +170,8 @@ defmodule Quorate.Call do
       Servers.avoid(config, attempts.first)
     end
 
-    # Calls that keep failing take turns at probing, because on a slow network a request may need
-    # all of its time.
+    # Among calls that keep failing, only every second one begins with probes, because on a slow
+    # network a request may need all of its time.
     if Attempts.met_silence?(attempts) and not call.begins_with_probes,
       do: Servers.set_needs_probes(config, true)
 
@@ -239,9 +179,10 @@ defmodule Quorate.Call do
   end
 
   defp accept_rejection(%{config: config} = call, rejection) do
+    # The call is uncertain if another server may have received the request, and did not reject it.
     is_uncertain = Attempts.may_be_applied?(call.attempts)
 
-    # Otherwise every request would begin at the same silent server, and end in the same way.
+    # Without a failover, every call would begin at that same server, and end in the same way.
     if is_uncertain, do: Servers.prefer(config, rejection.server, call.mark)
     Limiter.responded(config)
 
@@ -263,6 +204,5 @@ defmodule Quorate.Call do
     Enum.join(failures ++ unresolved, "; ")
   end
 
-  defp almost_over?(call), do: time_left(call) <= div(call.timeout, 10)
   defp time_left(call), do: Clock.time_left(call.deadline)
 end

@@ -90,7 +90,7 @@ defmodule Quorate.CallOnce do
   defp record_failure(%{config: config} = call, server, response, why) do
     Servers.avoid(config, server)
 
-    # Calls that keep failing take turns at probing, as in `Quorate.Call`.
+    # Among calls that keep failing, only every second one begins with probes; see `Quorate.Call`.
     if Response.timed_out?(response, call.deadline) and not call.begins_with_probes,
       do: Servers.set_needs_probes(config, true)
 
