@@ -27,7 +27,7 @@ defmodule Quorate.Servers do
   - `write_time`: see `write_time/1`.
   - `unsure_list`: 1 if the last list came from an unsure server.
   - `looked_up`, `searched`: the start of the last DNS lookup, and of the last `Quorate.Search`.
-  - `unawaited`: the number of releases in flight to silent servers; see `Quorate.Release`.
+  - `unawaited`: the number of releases to silent servers; see `Quorate.Release.Broadcast`.
   - `caught_up`, `shortcut_failed`: the last catch-up and failure of `Quorate.Shortcut`.
   """
   @type t :: %__MODULE__{
@@ -189,7 +189,7 @@ defmodule Quorate.Servers do
   @doc "Returns whether a release has timed out at a server that has not responded since."
   def silent?(config, server), do: :persistent_term.get(silent_key(config, server), false)
 
-  @doc "Records whether a server is silent. Replacing a persistent atom triggers no global GC."
+  @doc "Records whether a server is silent. This is cheap, because an atom needs no global GC."
   def set_silent(config, server, silent) do
     if silent?(config, server) != silent,
       do: :persistent_term.put(silent_key(config, server), silent)
