@@ -102,7 +102,7 @@ defmodule Quorate.Semaphore do
     end
   end
 
-  # Waits until the permit is released. If the function has ended, the holder has sent its outcome
+  # Waits until the permit is released. If the function has ended, the holder has sent its result
   # before, and that counts instead of the holder's exit reason.
   defp await_result(monitor) do
     reason =
@@ -111,7 +111,7 @@ defmodule Quorate.Semaphore do
       end
 
     receive do
-      {^monitor, outcome} -> result({:shutdown, outcome})
+      {^monitor, sent} -> result({:shutdown, sent})
     after
       0 -> result(reason)
     end

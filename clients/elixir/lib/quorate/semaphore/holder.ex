@@ -7,20 +7,19 @@ defmodule Quorate.Semaphore.Holder do
   # 2. When `Quorate.Semaphore.Queue` grants the permit, the holder sends `:acquired` to the caller.
   #    With a limit of 1, it first registers the semaphore's name, to exclude a plain lock.
   # 3. The caller may have timed out, so the function starts only after the caller has sent `:run`.
-  #    It runs in a *task*, a child of the holder, which the client stops if the permit is lost.
-  # 4. The holder stops the task, releases its entries, and exits with `{:shutdown, outcome}`.
+  #    It runs as a `Quorate.Semaphore.Job` below the holder, so a loss of the permit stops it too.
+  # 4. The holder stops the job, releases its entries, and exits with `{:shutdown, outcome}`.
 
   require Logger
   alias Quorate.Semaphore
-  alias Quorate.Semaphore.{Queue, Request}
+  alias Quorate.Semaphore.{Job, Queue, Request}
 
   @typedoc """
   - `permit`: the permit, whose `token` is `nil` until it is granted.
   - `reply_to`: the alias of the caller, which is also the tag of all messages to the caller.
-  - `slot`: the local slot, which is released when the permit is granted.
+  - `slot`: the slot of `Quorate.request_slot/2`, which is released when the permit is granted.
   - `watch`, `entries`: the watch of the group and the name, and its newest view.
-  - `task`: the process that runs the function. There is none before the permit is granted.
-  - `stopper`: the process that waits for the task during its grace period.
+  - `job`: the processes that run and stop the function. There are none before `:run`.
   - `logged`: the last reason to wait that was logged.
   """
   @type t :: %__MODULE__{
@@ -30,12 +29,26 @@ defmodule Quorate.Semaphore.Holder do
           slot: term,
           watch: pid,
           entries: [Quorate.entry()],
-          task: pid | nil,
-          stopper: pid | nil,
+          job: Job.t(),
           logged: String.t() | nil
         }
   @enforce_keys [:request, :permit, :reply_to, :slot, :watch]
-  defstruct @enforce_keys ++ [entries: [], task: nil, stopper: nil, logged: nil]
+  defstruct @enforce_keys ++ [entries: [], job: %Job{}, logged: nil]
+
+  @typedoc """
+  The reason for which a holder has ended.
+
+  - `:done`: the job has ended. Its result, if it had one, was already sent to the caller.
+  - `:raised`: an exit signal has ended the function.
+  - `:cancelled`: the caller has timed out or died before the function started.
+  - `:busy`: the caller has only one try, and would have had to wait.
+  """
+  @type outcome ::
+          :done
+          | {:raised, :exit, reason :: term, []}
+          | :cancelled
+          | :busy
+          | {:lost | :refused | :unavailable, why :: String.t()}
 
   # The interval in ms at which the holder checks its permit if the view does not change.
   @check_interval 1_000
@@ -55,16 +68,7 @@ defmodule Quorate.Semaphore.Holder do
     :exit, {:quorate, kind, why} -> exit({:shutdown, {kind, why}})
   end
 
-  @doc "Returns the outcome of a holder whose entry is gone."
-  def lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
-
-  @doc "Returns the fencing token of a permit's membership, or `nil` if it may be lost."
-  def member_token(permit),
-    do: Quorate.member_token({permit.client, permit.group}, permit.member, permit.holder)
-
-  @doc "Logs a message about a caller of the permit's semaphore."
-  def log(level, permit, text),
-    do: Logger.log(level, "Quorate: a caller of the semaphore #{inspect(permit.name)} #{text}")
+  ## Joining the queue
 
   defp enqueue(%{permit: %{client: client} = permit} = request, reply_to) do
     slot = await_slot(request)
@@ -80,7 +84,8 @@ defmodule Quorate.Semaphore.Holder do
     %__MODULE__{request: request, permit: permit, reply_to: reply_to, slot: slot, watch: watch}
   end
 
-  # Each waiter in the shared queue watches all others, so their cost grows quadratically.
+  # Each waiter in the shared queue watches all others, so their cost grows quadratically. Local
+  # slots limit the number of this client's waiters there.
   defp await_slot(%{permit: permit} = request) do
     client = Process.monitor(permit.client)
     count = permit.limit + @extra_waiters
@@ -102,77 +107,85 @@ defmodule Quorate.Semaphore.Holder do
     slot
   end
 
-  defp loop(%__MODULE__{task: task, stopper: stopper, watch: watch} = state) do
+  ## Handling messages
+
+  defp loop(%__MODULE__{job: job} = state) do
     receive do
       {:quorate, :entries, _key, entries} ->
-        Quorate.watch_next(watch)
-        loop(check(%{state | entries: entries}))
+        Quorate.watch_next(state.watch)
+        check(%{state | entries: entries})
 
       :run ->
-        loop(start_task(state))
+        loop(%{state | job: Job.start(state.request.fun, state.permit)})
 
-      {:done, outcome} ->
+      {:done, result} ->
         # The result counts even if the permit expires during its release.
-        reply(state, outcome)
-
-        # A function that returns within its grace period has already consumed the first signal.
-        if stopper, do: Process.exit(task, :shutdown)
-        loop(stop_task(state))
+        reply(state, result)
+        loop(%{state | job: Job.clean_up(job, state.request)})
 
       :cancel ->
         finish(state, :cancelled)
 
       {:DOWN, _, _, _caller, _} ->
-        if task, do: loop(stop_task(state)), else: finish(state, :cancelled)
+        if job.task,
+          do: loop(%{state | job: Job.begin_stop(job, state.request)}),
+          else: finish(state, :cancelled)
 
       {:EXIT, pid, reason} ->
         handle_exit(state, pid, reason)
     after
-      @check_interval -> loop(check(state))
+      @check_interval -> check(state)
     end
   end
 
-  defp handle_exit(%{task: task, stopper: stopper, watch: watch} = state, pid, reason) do
-    case {pid, reason} do
-      {^stopper, :normal} -> finish(%{state | task: nil}, :done)
+  defp handle_exit(%{job: job} = state, pid, reason) do
+    cond do
+      pid == job.stopper and reason == :normal ->
+        finish(%{state | job: %Job{}}, :done)
+
       # The stopper is still waiting for the processes that the task has started.
-      {^task, _reason} when stopper != nil -> loop(state)
+      pid == job.task and job.stopper != nil ->
+        loop(state)
+
       # The client releases the entries after it has stopped what the task has left behind.
-      {^task, _reason} -> exit({:shutdown, {:raised, :exit, reason, []}})
-      {^watch, {:quorate, :refused, why}} -> finish(state, {:refused, why})
-      # Above all, this is the signal of the guard of the membership or the name.
-      _other -> finish(state, lost())
+      pid == job.task ->
+        exit({:shutdown, {:raised, :exit, reason, []}})
+
+      pid == state.watch and match?({:quorate, :refused, _why}, reason) ->
+        {:quorate, :refused, why} = reason
+        finish(state, {:refused, why})
+
+      # Above all, this is the signal with which the client reports a lost membership or name.
+      true ->
+        finish(state, lost())
     end
   end
+
+  defp reply(state, message), do: send(state.reply_to, {state.reply_to, message})
 
   ## Acquiring and keeping the permit
 
-  # Returns the new state, or exits through `finish/2`.
-  defp check(%{permit: %{token: nil} = permit} = state) do
-    token = member_token(permit)
-    if token == nil, do: finish(state, lost())
+  # The other functions of this section return `{:continue, state}` or `{:finish, outcome}`.
+  defp check(state) do
+    verdict = if state.permit.token == nil, do: try_acquire(state), else: confirm(state)
 
-    case Queue.decide(state.entries, permit, token) do
-      :not_listed -> state
-      :granted when permit.limit == 1 -> claim_name(state)
-      :granted -> grant(state, token)
-      {:wait, why} -> wait(state, why)
-      {:refused, _why} = outcome -> finish(state, outcome)
+    case verdict do
+      {:continue, state} -> loop(state)
+      {:finish, outcome} -> finish(state, outcome)
     end
   end
 
-  defp check(%{permit: permit} = state) do
-    lock = Queue.lock(state.entries)
+  defp try_acquire(%{permit: permit} = state) do
+    token = member_token(permit)
+    decision = if token, do: Queue.decide(state.entries, permit, token), else: :lost
 
-    cond do
-      permit.limit > 1 and lock != nil ->
-        finish(state, {:lost, Queue.describe_lock(permit, lock)})
-
-      not Semaphore.held?(permit) ->
-        finish(state, lost())
-
-      true ->
-        state
+    case decision do
+      :lost -> {:finish, lost()}
+      :not_listed -> {:continue, state}
+      :granted when permit.limit == 1 -> claim_name(state)
+      :granted -> grant(state, token)
+      {:wait, why} -> wait(state, why)
+      {:refused, why} -> {:finish, {:refused, why}}
     end
   end
 
@@ -182,7 +195,7 @@ defmodule Quorate.Semaphore.Holder do
     case Quorate.register_name(key, self(), meta: %{limit: 1}) do
       :yes ->
         token = Quorate.token(key)
-        if token, do: grant(state, token), else: finish(state, lost())
+        if token, do: grant(state, token), else: {:finish, lost()}
 
       :no ->
         wait(state, "somebody else holds the name")
@@ -192,61 +205,38 @@ defmodule Quorate.Semaphore.Holder do
   end
 
   defp grant(state, token) do
-    state = check(put_in(state.permit.token, token))
-    Quorate.release_slot(state.slot)
-    reply(state, :acquired)
-    state
+    with {:continue, state} <- confirm(put_in(state.permit.token, token)) do
+      Quorate.release_slot(state.slot)
+      reply(state, :acquired)
+      {:continue, state}
+    end
   end
 
-  defp wait(%{request: %{one_try: true}} = state, _why), do: finish(state, :busy)
+  defp confirm(%{permit: permit} = state) do
+    lock = Queue.lock(state.entries)
+
+    cond do
+      permit.limit > 1 and lock != nil -> {:finish, {:lost, Queue.describe_lock(permit, lock)}}
+      not Semaphore.held?(permit) -> {:finish, lost()}
+      true -> {:continue, state}
+    end
+  end
+
+  defp wait(%{request: %{one_try: true}}, _why), do: {:finish, :busy}
 
   defp wait(state, why) do
     if why != state.logged, do: log(:info, state.permit, "is waiting: #{why}")
-    %{state | logged: why}
+    {:continue, %{state | logged: why}}
   end
 
-  defp reply(state, message), do: send(state.reply_to, {state.reply_to, message})
+  ## Leaving the queue
 
-  ## Running and stopping the function
-
-  defp start_task(%{request: %{fun: fun}, permit: permit} = state) do
-    {:ok, task} = Task.start_link(fn -> work(fun, permit) end)
-    %{state | task: task}
-  end
-
-  defp work(fun, permit) do
-    outcome =
-      try do
-        {:returned, fun.(permit)}
-      catch
-        kind, reason -> {:raised, kind, reason, __STACKTRACE__}
-      end
-
-    # The task stays alive until it is stopped, so that its linked processes can still be found.
-    Process.flag(:trap_exit, false)
-    send(permit.holder, {:done, outcome})
-    Process.sleep(:infinity)
-  end
-
-  # The holder does not wait itself, because a loss has to cut the grace period short.
-  defp stop_task(%{stopper: nil, task: task, permit: permit} = state) do
-    shutdown = state.request.shutdown
-    stop = fn -> Quorate.stop_child(task, :shutdown, shutdown, name: permit.name) end
-    %{state | stopper: spawn_link(stop)}
-  end
-
-  defp stop_task(state), do: state
-
-  @spec finish(t, term) :: no_return
-  defp finish(%{permit: permit} = state, outcome) do
-    if state.task,
-      do: Quorate.stop_child(state.task, :shutdown, state.request.stop_time, name: permit.name)
-
-    # This also kills the processes that an ended task has left behind.
-    if state.stopper, do: Process.exit(state.stopper, :kill)
+  @spec finish(t, outcome) :: no_return
+  defp finish(state, outcome) do
+    Job.abort(state.job, state.request)
 
     # Releasing before the caller continues keeps its next try from queueing behind this one.
-    unless match?({:lost, _why}, outcome), do: release(permit)
+    unless match?({:lost, _why}, outcome), do: release(state.permit)
     exit({:shutdown, outcome})
   end
 
@@ -256,4 +246,16 @@ defmodule Quorate.Semaphore.Holder do
 
     Quorate.leave({permit.client, permit.group}, permit.member)
   end
+
+  ## Helpers that the caller uses too
+
+  @doc "Returns the outcome of a holder whose entry is gone."
+  def lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
+
+  @doc "Returns the fencing token of a permit's membership, or `nil` if it may be lost."
+  def member_token(permit),
+    do: Quorate.member_token({permit.client, permit.group}, permit.member, permit.holder)
+
+  def log(level, permit, text),
+    do: Logger.log(level, "Quorate: a caller of the semaphore #{inspect(permit.name)} #{text}")
 end
