@@ -30,6 +30,11 @@ defmodule Quorate.Singleton do
   processes are stopped.
   """
 
+  # Three processes report to a singleton: the `Quorate.Watcher` of the name, the child, and the
+  # child's `Quorate.Guard`. The guard stops the child if the name is lost, and otherwise exits
+  # after the child and its workers. The singleton monitors the guard, because a killed child's
+  # exit reason does not reveal whether it has lost its name, and the guard's reason does.
+
   use GenServer
   alias Quorate.{Child, Guard, Log, ProcessTree, Renewer, Validity, Watcher}
 
@@ -45,7 +50,7 @@ defmodule Quorate.Singleton do
     @typedoc """
     - `spec`: the child's specification, with the `:via` name among its arguments.
     - `guard`: the monitored guard of the child's name. There is none without a child.
-    - `owner`: the name's owner as last reported by the watcher.
+    - `owner`: the name's owner as last reported by the watcher, or `nil` if the name is free.
     - `timer`: the timer of the next attempt to start the child.
     - `logged`: the last reason to wait that was logged.
     """
@@ -64,22 +69,23 @@ defmodule Quorate.Singleton do
     defstruct @enforce_keys ++ [:pid, :guard, :owner, :timer, :logged]
   end
 
-  # In `cp`, retry at this interval in case the watch did not report that the name is free.
+  # All times are in ms. While the name has an owner, a `cp` singleton retries at this interval, in
+  # case the watch does not report that the name is free.
   @recheck_interval 30_000
   # In `ap`, an owner needs up to 7 s to register again after a restart of all servers.
   @owner_timeout 10_000
-  @retry 1_000
+  @retry_interval 1_000
   # The time that the singleton needs to kill its child after the grace period.
   @kill_time 5_000
 
   @doc false
   def child_spec(options) do
-    {name, child} = parse!(options)
+    {name, spec} = parse!(options)
 
     Supervisor.child_spec(super(options),
       id: {__MODULE__, name},
-      restart: Map.get(child, :restart, :permanent),
-      shutdown: own_shutdown(child.shutdown)
+      restart: Map.get(spec, :restart, :permanent),
+      shutdown: own_shutdown(spec.shutdown)
     )
   end
 
@@ -98,56 +104,88 @@ defmodule Quorate.Singleton do
   end
 
   @impl true
-  def init({name, child}) do
+  def init({name, spec}) do
     Process.flag(:trap_exit, true)
     {config, _, text} = Quorate.split(name)
     {:ok, watcher} = Watcher.start_link(config, :owner, name, text, hold_max: @owner_timeout)
 
-    state = %State{name: name, mode: config.mode, spec: child, watcher: watcher}
+    state = %State{name: name, mode: config.mode, spec: spec, watcher: watcher}
     {:ok, state, {:continue, :start}}
   end
 
   @impl true
-  def handle_continue(:start, state), do: start(state)
+  def handle_continue(:start, state), do: try_start(state)
 
-  # The child has returned `:ignore`, but messages of the watcher or the timer may still arrive.
-  defp start(%{watcher: nil} = state), do: {:noreply, state}
+  @impl true
+  def handle_info({:quorate, :owner, _name, owner}, state) do
+    state = %{state | owner: owner}
 
-  defp start(%{spec: %{start: {module, function, arguments}}} = state) do
+    cond do
+      state.pid != nil -> {:noreply, state}
+      owner != nil -> {:noreply, log_owner(state)}
+      true -> try_start(state)
+    end
+  end
+
+  def handle_info(:retry, state) do
+    cond do
+      state.pid != nil -> {:noreply, state}
+      # An attempt could take the name from an owner that is about to restore it.
+      state.mode == :ap and state.owner != nil -> {:noreply, state}
+      true -> try_start(state)
+    end
+  end
+
+  # The guard leaves the signal to the parent; see `Quorate.Guard.set_parent/1`.
+  def handle_info({:stop_child, pid, reason}, state) do
+    Process.exit(pid, reason)
+    {:noreply, state}
+  end
+
+  def handle_info({:EXIT, pid, reason}, state) do
+    cond do
+      pid == state.pid -> handle_child_exit(state, reason)
+      pid == state.watcher -> {:stop, reason, state}
+      # This is an earlier child, or one that has failed to acquire the name.
+      true -> {:noreply, state}
+    end
+  end
+
+  def handle_info({:DOWN, _, _, guard, reason}, %{guard: guard} = state),
+    do: handle_guard_exit(state, reason)
+
+  def handle_info(message, state) do
+    Log.unexpected(__MODULE__, message)
+    {:noreply, state}
+  end
+
+  @impl true
+  def terminate(_reason, %{pid: nil}), do: :ok
+
+  # A child without a guard does not hold the name, so it gets no grace period.
+  def terminate(_reason, %{guard: nil} = state), do: stop_child(state, :shutdown, :brutal_kill)
+  def terminate(_reason, state), do: stop_child(state, :shutdown, state.spec.shutdown)
+
+  ## Starting the child
+
+  # The singleton is idle, but messages of the watcher or the timer may still arrive.
+  defp try_start(%{watcher: nil} = state), do: {:noreply, state}
+
+  defp try_start(%{spec: %{start: {module, function, arguments}}} = state) do
     case apply(module, function, arguments) do
-      {:ok, pid} ->
-        started(%{state | pid: pid, logged: nil}, module)
-
-      {:ok, pid, _info} ->
-        started(%{state | pid: pid, logged: nil}, module)
-
-      # If the watch has not reported an owner yet, retry soon. The owner has only just registered,
-      # and may exit before the watch sees it.
-      {:error, {:already_started, _}} ->
-        delay = if state.owner, do: @recheck_interval, else: @retry
-        wait(log_owner(state), delay)
-
-      {:error, reason} ->
-        failed(reason, state)
-
-      # After an exit, the supervisor would restart a permanent singleton until it gives up.
-      :ignore ->
-        GenServer.stop(state.watcher)
-        {:noreply, %{state | watcher: nil}}
+      {:ok, pid} -> attach_guard(%{state | pid: pid, logged: nil})
+      {:ok, pid, _info} -> attach_guard(%{state | pid: pid, logged: nil})
+      {:error, {:already_started, _owner}} -> await_free_name(state)
+      {:error, reason} -> handle_failed_start(state, reason)
+      :ignore -> become_idle(state)
     end
   catch
-    :exit, reason -> failed(reason, state)
+    :exit, reason -> handle_failed_start(state, reason)
   end
 
-  defp start_again(state) do
-    # The watcher may still show the child that has just ended.
-    owner = if state.owner != state.pid, do: state.owner
-    start(%{state | pid: nil, guard: nil, owner: owner})
-  end
-
-  defp started(%{pid: pid} = state, module) do
+  # The child's registration has started a guard, which the singleton now has to find.
+  defp attach_guard(%{pid: pid} = state) do
     {config, _, text} = Quorate.split(state.name)
-    unnamed = "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
 
     case Renewer.find(config.name, {:name, text}) do
       %{pid: ^pid, guard: guard} ->
@@ -157,56 +195,67 @@ defmodule Quorate.Singleton do
         {:noreply, %{state | guard: guard}}
 
       # The child has either ignored its name, or has already exited and its signal will follow.
-      _ ->
-        if Process.alive?(pid), do: {:stop, unnamed, state}, else: {:noreply, state}
+      _not_registered ->
+        if Process.alive?(pid), do: {:stop, unnamed_error(state), state}, else: {:noreply, state}
     end
   end
 
-  defp failed({:quorate, :unavailable, why}, state),
-    do:
-      state |> log_once(:unavailable, :warning, "no server is available: #{why}") |> wait(@retry)
+  defp unnamed_error(%{spec: %{start: {module, _function, _arguments}}}),
+    do: "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
 
-  # The name was lost while the child was still starting.
-  defp failed({:quorate, :name_lost, _, _}, state), do: wait(state, @retry)
-  defp failed(reason, state), do: {:stop, reason, state}
+  # An owner that the watch has not reported yet may also exit before the watch sees it.
+  defp await_free_name(%{owner: nil} = state), do: retry_after(state, @retry_interval)
+  defp await_free_name(state), do: retry_after(log_owner(state), @recheck_interval)
 
-  defp wait(state, time) do
+  defp handle_failed_start(state, reason) do
+    case reason do
+      {:quorate, :unavailable, why} ->
+        state = log_once(state, :unavailable, :warning, "no server is available: #{why}")
+        retry_after(state, @retry_interval)
+
+      # The name was lost while the child was still starting.
+      {:quorate, :name_lost, _name, _winner} ->
+        retry_after(state, @retry_interval)
+
+      _other ->
+        {:stop, reason, state}
+    end
+  end
+
+  defp retry_after(state, time) do
     if state.timer, do: Process.cancel_timer(state.timer)
-    {:noreply, %{state | timer: Process.send_after(self(), :start, time)}}
+    {:noreply, %{state | timer: Process.send_after(self(), :retry, time)}}
   end
 
-  defp log_owner(%{owner: nil} = state), do: state
-
-  defp log_owner(%{owner: owner} = state) do
-    where = if is_pid(owner), do: " on #{node(owner)}"
-    log_once(state, owner, :info, "#{inspect(owner)}#{where} has it")
+  # If a permanent singleton exited instead, its supervisor would restart it until it gives up.
+  defp become_idle(state) do
+    GenServer.stop(state.watcher)
+    {:noreply, %{state | watcher: nil}}
   end
 
-  defp log_once(%{logged: reason} = state, reason, _, _), do: state
+  ## The end of the child
 
-  defp log_once(%{name: name} = state, reason, level, text) do
-    Log.write(level, fn -> "the singleton is waiting for #{inspect(name)}: #{text}" end)
-    %{state | logged: reason}
-  end
-
-  # A killed child's exit reason does not reveal whether it lost its name. The guard's reason does,
-  # and the guard exits only after the child's workers.
-  @impl true
-  def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
-    guard_reason = if guard, do: await_guard(guard)
+  defp handle_child_exit(state, reason) do
+    guard_reason = if state.guard, do: await_guard(state.guard)
 
     if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
       do: start_again(state),
       else: {:stop, reason, %{state | pid: nil}}
   end
 
-  def handle_info({:DOWN, _, _, guard, reason}, %{guard: guard, pid: pid} = state) do
+  defp await_guard(guard) do
+    receive do
+      {:DOWN, _, _, ^guard, reason} -> reason
+    end
+  end
+
+  defp handle_guard_exit(state, reason) do
     cond do
       reason == :name_lost ->
         start_again(state)
 
       # Somebody has called `Quorate.unregister_name/1`. The child must not run without the name.
-      Process.alive?(pid) ->
+      Process.alive?(state.pid) ->
         {config, name, _} = Quorate.split(state.name)
         stop_child(state, {:quorate, :name_lost, name, nil}, Validity.time_to_stop(config.ttl))
         start_again(state)
@@ -217,58 +266,34 @@ defmodule Quorate.Singleton do
     end
   end
 
-  def handle_info({:EXIT, pid, reason}, %{watcher: pid} = state), do: {:stop, reason, state}
-  # This exit comes from a child that failed to acquire the name.
-  def handle_info({:EXIT, _, _}, state), do: {:noreply, state}
-
-  # The guard leaves the signal to the parent; see `Quorate.Guard.set_parent/1`.
-  def handle_info({:stop_child, pid, reason}, state) do
-    Process.exit(pid, reason)
-    {:noreply, state}
+  defp start_again(state) do
+    # The watcher may still show the child that has just ended.
+    owner = if state.owner == state.pid, do: nil, else: state.owner
+    try_start(%{state | pid: nil, guard: nil, owner: owner})
   end
-
-  def handle_info({:quorate, :owner, _, owner}, state) do
-    state = %{state | owner: owner}
-
-    cond do
-      state.pid -> {:noreply, state}
-      owner -> {:noreply, log_owner(state)}
-      true -> start(state)
-    end
-  end
-
-  # An attempt could take the name from an owner that is about to restore it. Wait for the watcher.
-  def handle_info(:start, %{mode: :ap, owner: owner} = state) when owner != nil,
-    do: {:noreply, state}
-
-  def handle_info(:start, %{pid: nil} = state), do: start(state)
-  def handle_info(:start, state), do: {:noreply, state}
-
-  def handle_info(message, state) do
-    Log.unexpected(__MODULE__, message)
-    {:noreply, state}
-  end
-
-  @impl true
-  def terminate(_, %{pid: nil}), do: :ok
-
-  # A child without a guard does not hold the name, so it gets no grace period.
-  def terminate(_, %{guard: nil} = state), do: stop_child(state, :shutdown, :brutal_kill)
-  def terminate(_, state), do: stop_child(state, :shutdown, state.spec.shutdown)
 
   defp stop_child(state, reason, time) do
+    # The guard has to know all workers, in case the name is lost during the grace period.
     if state.guard, do: Guard.follow(state.guard, child_tree(state))
     ProcessTree.shut_down(child_tree(state), reason, time, state.name)
-  end
-
-  defp await_guard(guard) do
-    receive do
-      {:DOWN, _, _, ^guard, reason} -> reason
-    end
   end
 
   defp child_tree(state) do
     {config, _, _} = Quorate.split(state.name)
     %ProcessTree{pid: state.pid, renewer: Process.whereis(config.name), ttl: config.ttl}
+  end
+
+  ## Logging
+
+  defp log_owner(%{owner: owner} = state) do
+    where = if is_pid(owner), do: " on #{node(owner)}"
+    log_once(state, owner, :info, "#{inspect(owner)}#{where} has it")
+  end
+
+  defp log_once(%{logged: reason} = state, reason, _level, _text), do: state
+
+  defp log_once(%{name: name} = state, reason, level, text) do
+    Log.write(level, fn -> "the singleton is waiting for #{inspect(name)}: #{text}" end)
+    %{state | logged: reason}
   end
 end
