@@ -24,7 +24,7 @@ defmodule Quorate.Entry do
   - `digest`: the digest in a keep-alive response that confirms the fencing token.
   - `renewed`: the instant at which the last such keep-alive was sent; see `Quorate.Validity`.
   - `former`: the previous leases, newest first.
-  - `former_grants`: the previous fencing tokens as `{lease, token}`, newest first.
+  - `former_grants`: the previous *grants* (registrations) as `{lease, token}`, newest first.
   - `deferred`: true if the process joined while no server was responding.
   - `rejection`: the last logged reason why the registry rejected the entry.
 
@@ -97,7 +97,7 @@ defmodule Quorate.Entry do
   @doc "Returns the current and former leases."
   def leases(entry), do: List.wrap(entry.lease) ++ entry.former
 
-  @doc "Returns the current and former fencing tokens, each as `{lease, token}`."
+  @doc "Returns the current and former grants, each as `{lease, token}`."
   def grants(%{token: nil} = entry), do: entry.former_grants
   def grants(entry), do: [{entry.lease, entry.token} | entry.former_grants]
 

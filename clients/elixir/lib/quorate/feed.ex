@@ -136,8 +136,8 @@ defmodule Quorate.Feed do
     end
   end
 
-  # A holder stops with its watch, so a watch that has worked keeps trying for as long as a lease
-  # could (protocol H9).
+  # The end of a watch also ends a permit or a pool of shards that depends on it. So a watch that
+  # has worked keeps trying for as long as a lease could (protocol H9).
   defp rejected(state, why) do
     state = update_in(state.outage, &Outage.rejected/1)
     has_worked = state.watchers.newest != nil

@@ -12,7 +12,7 @@ defmodule Quorate.Outcome do
   - `:renewed`: the lease still holds the entry, as of a keep-alive that was sent at this instant.
   - `:changed`: the entry has a new fencing token, digest or lease.
   - `:rewritten`: the registry had another revision, so the metadata was written again.
-  - `:missing`: the entry has changed, and must be registered again.
+  - `:missing`: the registry may lack the entry, so it must be registered again.
   - `:rejected`: the registry rejects the entry.
   - `:lost`: the name is permanently lost. `records` has the conflict records to acknowledge.
   """
@@ -40,8 +40,8 @@ defmodule Quorate.Outcome do
       else: handle_stale(current, outcome)
   end
 
-  # Unlike a repair, whose entry has no fencing token, a renewal must count even if the metadata
-  # keeps changing.
+  # A renewal must count even if the metadata keeps changing. So the metadata is compared only for a
+  # repair, whose entry has no fencing token.
   defp unchanged?(current, %{pid: pid, lease: lease, token: token} = original) do
     match?(%{pid: ^pid, lease: ^lease, token: ^token}, current) and
       (token != nil or current.meta == original.meta)

@@ -164,8 +164,8 @@ defmodule Quorate.Renewal do
           result["ended"] || result["unconfirmed"] ->
             {:missing, Entry.without_token(entry)}
 
-          # The lease holds an extra grant, for example from a retried write. Remember the digest to
-          # avoid repeating the check.
+          # The lease holds an extra *grant*, a second registration with its own fencing token, for
+          # example from a retried write. Remember the digest to avoid repeating the check.
           true ->
             {:changed, %{entry | digest: digest}}
         end

@@ -83,10 +83,9 @@ defmodule Quorate.Shortcut do
   end
 
   # Operations are replicated in order, so the last request also confirms the former leases.
-  defp revoke(target, entry),
-    do:
-      Enum.all?(entry.former, &revoke_former(target, &1)) and
-        revoke_everywhere(target, entry.lease)
+  defp revoke(target, entry) do
+    Enum.all?(entry.former, &revoke_former(target, &1)) and revoke_everywhere(target, entry.lease)
+  end
 
   defp revoke_former(target, lease) do
     {status, _headers} = request(target, "DELETE", "/leases/#{Entry.encode(lease)}?w=1")

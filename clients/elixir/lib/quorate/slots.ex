@@ -9,7 +9,7 @@ defmodule Quorate.Slots do
 
   @typedoc """
   The queue of one name. `monitors` has all requests, and `waiting` has those that are not granted
-  yet. A waiter's `count` is the number of slots that it has asked to share.
+  yet. A waiter gets a slot when it is the first, and fewer than its `count` slots are taken.
   """
   @type t :: %__MODULE__{
           monitors: %{integer => reference},
