@@ -1,8 +1,8 @@
 //! A lease that is not kept alive expires on time, together with all its entries (protocol C5, A2).
 //!
 //! For example, a client registers `job-1` under a lease with a TTL of 2 s, and sends its last
-//! keep-alive at 10 s. No fault follows. It is a violation if a server still shows `job-1` next to
-//! another name that was first requested at 15 s.
+//! keep-alive at 10 s. No fault follows, and other writes keep succeeding. It is a violation if a
+//! server still shows `job-1` next to another name that was first requested at 15 s.
 //!
 //! The check gives each lease a *deadline*, and then looks for the lease and its entries in views
 //! (samples of one server's state), in responses and in the events of watchers. It cannot accuse a
@@ -431,6 +431,8 @@ fn requested_entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<RequestedEntry<'t>> 
     entries
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;

@@ -1,8 +1,8 @@
 //! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
 //! under it.
 //!
-//! For example, server 1 acknowledges the revocation of a lease at 4 s. It is a violation if the
-//! same server responds "alive" to a keep-alive that is sent at 5 s.
+//! For example, server 1, the only server that a lease has used, acknowledges its revocation at
+//! 4 s. It is a violation if server 1 responds "alive" to a keep-alive that is sent at 5 s.
 //!
 //! The check cannot accuse a correct system, because it judges a request only if the history proves
 //! that the server had to know of the lease's end before the request was sent:
@@ -243,6 +243,8 @@ fn says_ended(op: &ClientOp) -> bool {
     )
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use quorate_api::NodeId;

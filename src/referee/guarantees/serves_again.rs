@@ -9,7 +9,7 @@
 //!
 //! The check cannot accuse a system that recovers within its own bounds. An outage is a violation
 //! only if it outlasts both the convergence time and the time for an election, not counting stalls
-//! of the referee's machine. Any success, and any fault, ends the outage.
+//! of the referee's machine. A success of the same kind ends the outage, and so does any fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -183,6 +183,8 @@ impl Outage {
     }
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;

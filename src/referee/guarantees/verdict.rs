@@ -11,8 +11,8 @@
 //! | no violation, but no case, or a doubt | unknown  |
 //! | no violation in at least one case     | holds    |
 //!
-//! A run that checked nothing therefore never passes. Each violation is described by the check that
-//! finds it, so nothing in this file depends on a particular guarantee.
+//! A guarantee that had no case therefore never holds. Each violation is described by the check
+//! that finds it, so nothing in this file depends on a particular guarantee.
 
 use std::collections::BTreeSet;
 use std::fmt;
