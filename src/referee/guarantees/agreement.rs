@@ -231,9 +231,9 @@ pub mod tests {
 
     /// Removes a name from one server's final views, and extends the observation period.
     fn lacks_to_the_end(real: &Timeline, edit: &mut Edit) -> Option<String> {
-        let grant = stays(real, edit)?;
+        let grant = pick_lasting_grant(real, edit)?;
         let node = *edit.pick(&real.run.header.nodes)?;
-        watch_longer(real, edit);
+        prolong_views(real, edit);
         hide_name(edit, grant.key, &[node], Span { from: real.run_end(), to: u64::MAX })
     }
 
@@ -243,22 +243,23 @@ pub mod tests {
             "cp,ap",
             "one server has another fencing token to the end",
             |real, edit| {
-                let grant = AckedGrant { token: "999999", ..stays(real, edit)?.clone() };
-                watch_longer(real, edit);
+                let grant =
+                    AckedGrant { token: "999999", ..pick_lasting_grant(real, edit)?.clone() };
+                prolong_views(real, edit);
                 show_name(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
             },
         ),
         Mutation::detected("cp,ap", "one server has one more member to the end", |real, edit| {
             let grant = AckedGrant { owner: "ghost", ..edit.pick(real.groups.all())?.clone() };
-            watch_longer(real, edit);
-            set_member(edit, &grant, true, &[1], Span { from: grant.acked, to: u64::MAX })
+            prolong_views(real, edit);
+            show_member(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
         }),
         Mutation::detected(
             "ap",
             "without any fault, one server lacks a name for three seconds",
             |real, edit| {
-                let grant = stays(real, edit)?;
-                watch_longer(real, edit);
+                let grant = pick_lasting_grant(real, edit)?;
+                prolong_views(real, edit);
                 edit.remove(|event| matches!(event.operation, Operation::Fault(_)));
                 hide_name(
                     edit,
@@ -272,9 +273,9 @@ pub mod tests {
             "cp,ap",
             "one server lacks a name for two seconds after a heal",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 let healed = real.faults.last_heal()?;
-                watch_longer(real, edit);
+                prolong_views(real, edit);
                 hide_name(edit, grant.key, &[1], Span { from: healed, to: healed + 2 * SECOND });
                 Some(grant.key.into())
             },
@@ -283,15 +284,15 @@ pub mod tests {
             "cp,ap",
             "one server lacks a name while the machine stalls",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 let end = real.run_end();
-                watch_longer(real, edit);
+                prolong_views(real, edit);
                 edit.stall(Span { from: end + SECOND, to: end + 9 * SECOND });
                 hide_name(edit, grant.key, &[1], Span { from: end, to: end + 9 * SECOND })
             },
         ),
         Mutation::unknown("cp,ap", "the servers differ in their last views only", |real, edit| {
-            let grant = stays(real, edit)?;
+            let grant = pick_lasting_grant(real, edit)?;
             let last = real.views.last()?;
             hide_name(edit, grant.key, &[last.node], Span::at(last.at))
         }),

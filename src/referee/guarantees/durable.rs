@@ -65,13 +65,13 @@ fn violation(timeline: &Timeline, lost: &AckedGrant) -> Violation {
 pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
-    use crate::guarantees::entry_edits::{hide_name, stays};
+    use crate::guarantees::entry_edits::{hide_name, pick_lasting_grant};
     use crate::guarantees::mutations::{Edit, Mutation};
     use crate::shared::history::Operation;
 
     /// Removes a name that should stay from all views of these servers, and drops its reads.
     fn lose(real: &Timeline, edit: &mut Edit, nodes: &[u64]) -> Option<String> {
-        let grant = stays(real, edit)?;
+        let grant = pick_lasting_grant(real, edit)?;
         edit.remove(|event| {
             event.operation.is_read() && event.operation.key().as_str() == grant.key
         });

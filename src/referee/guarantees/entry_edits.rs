@@ -1,16 +1,22 @@
 //! Helpers that select and edit entries, for the mutation tests of guarantees about server state.
 //!
-//! A mutation selects a target in `real`, the timeline of a recorded run, and then changes the copy
-//! of the history in an [`Edit`]. Most targets are *grants*: one registration or membership, from
-//! its creation to its deletion. Most edits change *views*: the snapshots of one node's state that
-//! the referee takes throughout a run. For example, [`stays`] chooses a name that is never deleted,
-//! and [`hide_name`] then makes a node appear to have lost it.
+//! A mutation (see `mutations.rs`) picks a target in `real`, the timeline of a recorded run, and
+//! then changes the copy of the history in an [`Edit`]. Most targets are *grants*: one registration
+//! or membership, from its creation to its deletion. Most edits change *views*: the snapshots of
+//! one node's state that the referee takes throughout a run. For example, this mutation makes node
+//! 1 appear never to have had a name:
 //!
-//! Targets are selected from the operations and views alone, never with the analysis under test,
-//! because a bug in that analysis could otherwise hide the targets that would expose it.
+//! ```text
+//! let grant = pick_lasting_grant(real, edit)?;
+//! hide_name(edit, grant.key, &[1], ALWAYS)
+//! ```
 //!
-//! The selectors come first, then the edits, and last the constructors of operations. An edit
-//! returns the affected key as an `Option`, so that a mutation can end with it.
+//! A mutation must return the name or group that it affected, or `None` if the history has no
+//! suitable target. The edits of views return that key, so that a mutation can end with them.
+//!
+//! Targets are selected from the timeline alone, never with the inferences of
+//! `analysis::knowledge`, because a bug in those inferences could otherwise hide the targets that
+//! would expose it.
 
 use quorate_api::NodeId;
 
@@ -54,83 +60,95 @@ pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
 
 /// Returns the grants of names that have no reason to disappear: they have no lease, no request can
 /// have deleted them, their node was never killed, and the last view shows them.
-pub fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
-    real.names.all().filter(|grant| {
-        grant.fresh
-            && grant.lease.is_none()
-            && real.names.may_end_at(grant).is_none()
+pub fn lasting_grants<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
+    unleased_grants(real).filter(|grant| {
+        real.names.may_end_at(grant).is_none()
             && never_killed(real).any(|node| grant.node == Some(node))
             && real.views.last().is_some_and(|last| shows_name(last.view, grant))
     })
 }
 
-/// Chooses one of the [`staying`] grants.
-pub fn stays<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
-    edit.pick(staying(real))
+/// Returns the grants of names that have no lease. A grant that is not `fresh` is left out: it was
+/// created by an earlier request, whose response was lost, so its time is unknown.
+fn unleased_grants<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
+    real.names.all().filter(|grant| grant.fresh && grant.lease.is_none())
 }
 
-/// Chooses a name that is never deleted, a partition after its grant, and two nodes on opposite
-/// sides. The first node is the one that granted the name.
-pub fn kept_in_partition<'t>(
+pub fn pick_lasting_grant<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
-) -> Option<(&'t AckedGrant<'t>, Span, (NodeId, NodeId))> {
-    let blocked_links = real.faults.all.iter().filter_map(|fault| {
-        let partition = fault.in_force(real.run_end())?;
-        Some(fault.partition.iter().map(move |link| (partition, *link)))
-    });
+) -> Option<&'t AckedGrant<'t>> {
+    edit.pick(lasting_grants(real))
+}
 
-    let candidates = blocked_links.flatten().flat_map(|(partition, link)| {
-        let (home, _) = link;
-        let granted_before = staying(real).filter(move |grant| {
+/// A lasting grant, and a later partition that cuts the granting node off from a peer.
+pub struct PartitionedGrant<'t> {
+    pub grant: &'t AckedGrant<'t>,
+    pub partition: Span,
+    /// The node that granted the name.
+    pub home: NodeId,
+    pub peer: NodeId,
+}
+
+pub fn pick_partitioned_grant<'t>(
+    real: &'t Timeline<'t>,
+    edit: &mut Edit,
+) -> Option<PartitionedGrant<'t>> {
+    let mut blocked_links = Vec::new();
+    for fault in &real.faults.all {
+        let Some(partition) = fault.in_force(real.run_end()) else { continue };
+        blocked_links.extend(fault.partition.iter().map(|link| (partition, *link)));
+    }
+
+    let candidates = blocked_links.into_iter().flat_map(|(partition, (home, peer))| {
+        let granted_before = lasting_grants(real).filter(move |grant| {
             grant.acked < partition.from && grant.node == Some(home) && is_only_grant(real, grant)
         });
-        granted_before.map(move |grant| (grant, partition, link))
+        granted_before.map(move |grant| PartitionedGrant { grant, partition, home, peer })
     });
     edit.pick(candidates)
 }
 
-/// Returns the grants that were deleted by fencing token at a node that is never killed, each with
-/// that node and the time of its response.
-pub fn endings<'t>(
-    real: &'t Timeline<'t>,
-) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
-    let unleased = real.names.all().filter(|grant| grant.fresh && grant.lease.is_none());
-    unleased.filter_map(move |grant| {
+/// A grant without a lease that a client has deleted by its fencing token.
+pub struct DeletedGrant<'t> {
+    pub grant: &'t AckedGrant<'t>,
+    /// The node that acknowledged the deletion. It is never killed, and so cannot forget it.
+    pub node: NodeId,
+    /// The time of the acknowledgement.
+    pub at: u64,
+}
+
+pub fn deleted_grants<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = DeletedGrant<'t>> {
+    unleased_grants(real).filter_map(move |grant| {
         // A request that came late found the grant already deleted.
-        let end = real.names.ended_by(grant).next()?;
-        if end.came_late || !never_killed(real).any(|node| node == end.node) {
+        let deletion = real.names.ended_by(grant).next()?;
+        if deletion.came_late || !never_killed(real).any(|node| node == deletion.node) {
             return None;
         }
-        Some((grant, end.node, end.acked?))
+        Some(DeletedGrant { grant, node: deletion.node, at: deletion.acked? })
     })
 }
 
-/// Chooses one of the [`endings`].
-pub fn ended<'t>(
-    real: &'t Timeline<'t>,
-    edit: &mut Edit,
-) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
-    edit.pick(endings(real))
+pub fn pick_deleted_grant<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<DeletedGrant<'t>> {
+    edit.pick(deleted_grants(real))
 }
 
-/// Like [`ended`], but chooses only among grants that the node has shown, and that were deleted
-/// well before the last view.
-pub fn ended_after_it_was_shown<'t>(
+/// Picks a grant that its node had shown before it deleted the grant. The run goes on for long
+/// enough afterwards that a mutation can bring the grant back.
+pub fn pick_shown_and_deleted_grant<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
-) -> Option<(&'t AckedGrant<'t>, NodeId, u64)> {
+) -> Option<DeletedGrant<'t>> {
     let last_view_at = real.views.last()?.from;
-    edit.pick(endings(real).filter(|(grant, node, deleted_at)| {
-        let was_shown = real.views_from(grant.acked).any(|seen| {
-            seen.node == *node && seen.at < *deleted_at && shows_name(seen.view, grant)
-        });
-        was_shown && deleted_at + 3 * SECOND < last_view_at
+    edit.pick(deleted_grants(real).filter(|&DeletedGrant { grant, node, at }| {
+        let mut views = real.views_from(grant.acked).filter(|seen| seen.node == node);
+        let was_shown = views.any(|seen| seen.at < at && shows_name(seen.view, grant));
+        was_shown && at + 3 * SECOND < last_view_at
     }))
 }
 
-/// Returns the last view of a node before it is killed, and its first view after that.
-pub fn around_restart<'t>(
+/// Returns the last view of the first node that is killed, and its first view after the restart.
+pub fn views_around_restart<'t>(
     real: &'t Timeline<'t>,
 ) -> Option<(&'t ObservedView<'t>, &'t ObservedView<'t>)> {
     let kill = real.faults.felt().find(|fault| fault.kills())?;
@@ -154,8 +172,8 @@ pub fn notices<'t>(
     })
 }
 
-/// Adds a view that takes a microsecond.
-pub fn observe(edit: &mut Edit, at: u64, view: View) {
+/// Adds a request for a view at the given time, and its response a microsecond later.
+pub fn add_view(edit: &mut Edit, at: u64, view: View) {
     let node = Some(view.node);
 
     let invocation = edit.add(at, Process::Observer, node, Operation::View(view.clone()));
@@ -168,16 +186,16 @@ pub fn observe(edit: &mut Edit, at: u64, view: View) {
 
 /// Repeats each node's last view twice a second for twelve seconds, as if the referee were waiting
 /// for the nodes to converge.
-pub fn watch_longer(real: &Timeline, edit: &mut Edit) {
+pub fn prolong_views(real: &Timeline, edit: &mut Edit) {
     for node in &real.run.header.nodes {
         let Some(last) = real.views.iter().rfind(|seen| seen.node == *node) else { continue };
         for half_seconds in 1..=24 {
-            observe(edit, real.run_end() + half_seconds * SECOND / 2, last.view.clone());
+            add_view(edit, real.run_end() + half_seconds * SECOND / 2, last.view.clone());
         }
     }
 }
 
-/// Takes the name out of the nodes' views within the span, and returns it.
+/// Takes the name out of the nodes' views within the span.
 pub fn hide_name(edit: &mut Edit, name: &str, nodes: &[NodeId], span: Span) -> Option<String> {
     for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
         view.names.remove(name);
@@ -185,7 +203,7 @@ pub fn hide_name(edit: &mut Edit, name: &str, nodes: &[NodeId], span: Span) -> O
     Some(name.into())
 }
 
-/// Puts the grant into the nodes' views within the span, and returns its name.
+/// Puts the grant of a name into the nodes' views within the span.
 pub fn show_name(
     edit: &mut Edit,
     grant: &AckedGrant,
@@ -198,25 +216,33 @@ pub fn show_name(
     Some(grant.key.into())
 }
 
-/// Puts the member into the nodes' views within the span or takes it out, and returns its group.
-pub fn set_member(
+/// Takes a membership out of the nodes' views within the span.
+pub fn hide_member(
     edit: &mut Edit,
     grant: &AckedGrant,
-    is_there: bool,
     nodes: &[NodeId],
     span: Span,
 ) -> Option<String> {
     for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
-        let members = view.groups.entry(grant.key.into()).or_default();
-        members.retain(|member| member != grant.owner);
-        if is_there {
-            members.insert(grant.owner.to_owned());
-        }
+        view.groups.entry(grant.key.into()).or_default().remove(grant.owner);
     }
     Some(grant.key.into())
 }
 
-/// Returns a registration without a lease, with its result.
+/// Puts a membership into the nodes' views within the span.
+pub fn show_member(
+    edit: &mut Edit,
+    grant: &AckedGrant,
+    nodes: &[NodeId],
+    span: Span,
+) -> Option<String> {
+    for view in edit.views(span).filter(|view| nodes.contains(&view.node)) {
+        view.groups.entry(grant.key.into()).or_default().insert(grant.owner.into());
+    }
+    Some(grant.key.into())
+}
+
+/// Returns a completed registration without a lease, for [`Edit::call`].
 pub fn register(name: &str, owner: &str, result: RegisterResult) -> Operation {
     Operation::Register {
         name: name.into(),

@@ -39,7 +39,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 
     for name in timeline.names.keys() {
         let registrations = registrations(timeline, name);
-        let contest = NameContest { timeline, unsettled: &unsettled, registrations };
+        let race = NameRace { timeline, unsettled: &unsettled, registrations };
         let grants = timeline.names.of(name);
 
         for (position, grant) in grants.iter().enumerate() {
@@ -49,9 +49,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             }
 
             // A grant that nobody else asked for could not have been made twice, and is not a case.
-            if let Some(second) = contest.second_grant(grant, &grants[position + 1..]) {
+            if let Some(second) = race.second_grant(grant, &grants[position + 1..]) {
                 result.add(Some(violation(timeline, grant, second)));
-            } else if contest.is_contested(grant) {
+            } else if race.is_contested(grant) {
                 result.add(None);
             }
         }
@@ -96,13 +96,13 @@ fn registrations<'a>(timeline: &'a Timeline, wanted: &str) -> Vec<RegisterReques
 }
 
 /// The requests that competed for one name.
-struct NameContest<'a> {
+struct NameRace<'a> {
     timeline: &'a Timeline<'a>,
     unsettled: &'a [Span],
     registrations: Vec<RegisterRequest<'a>>,
 }
 
-impl<'a> NameContest<'a> {
+impl<'a> NameRace<'a> {
     /// Finds a grant among the later ones that the reservation of `first` should have prevented.
     fn second_grant(
         &self,

@@ -319,7 +319,7 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp", "a restarted server lacks a name that it had", |real, edit| {
-            let (last, first) = around_restart(real)?;
+            let (last, first) = views_around_restart(real)?;
             let stands = real
                 .names
                 .all()
@@ -331,7 +331,7 @@ pub mod tests {
             "cp",
             "a restarted server has a name that it had dropped",
             |real, edit| {
-                let (last, first) = around_restart(real)?;
+                let (last, first) = views_around_restart(real)?;
                 let earlier = || {
                     real.views.iter().filter(|seen| seen.node == last.node && seen.at < last.from)
                 };
@@ -361,7 +361,7 @@ pub mod tests {
             Some(String::new())
         }),
         Mutation::harmless("cp", "a restarted server shows what it showed last", |real, edit| {
-            let (last, first) = around_restart(real)?;
+            let (last, first) = views_around_restart(real)?;
             let since = edit.views(Span { from: last.at, to: first.at });
             since.filter(|view| view.node == last.node).for_each(|view| *view = last.view.clone());
             Some(String::new())

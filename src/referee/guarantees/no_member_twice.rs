@@ -40,6 +40,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::guarantees::linearizable_groups::tests::{change_list, list};

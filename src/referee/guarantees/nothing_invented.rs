@@ -153,6 +153,8 @@ fn reissued_token(timeline: &Timeline, token: &str, one: OpIndex, other: OpIndex
     Violation::of_call(timeline, later, text, [earlier])
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -163,7 +165,7 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp,ap", "a registration is rejected, and applied", |real, edit| {
-            let grant = stays(real, edit)?;
+            let grant = pick_lasting_grant(real, edit)?;
             edit.remove_response(&real.ops[grant.op], EventKind::Fail);
             Some(grant.key.into())
         }),
@@ -171,7 +173,7 @@ pub mod tests {
             "cp,ap",
             "a registration returns “taken”, but is applied",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 let taken =
                     RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
                 edit.call(grant.acked + 1, 1, register(grant.key, "intruder", taken));
@@ -196,10 +198,9 @@ pub mod tests {
         Mutation::detected("cp,ap", "one view has a member that never joined", |real, edit| {
             let seen = edit.pick(&real.views)?;
             let grant = edit.pick(real.groups.all())?;
-            set_member(
+            show_member(
                 edit,
                 &AckedGrant { owner: "ghost", ..grant.clone() },
-                true,
                 &[seen.node],
                 Span::at(seen.at),
             )
@@ -208,7 +209,7 @@ pub mod tests {
             "cp,ap",
             "a lookup has the right owner with another fencing token",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 edit.call(
                     grant.acked + 1,
                     1,
@@ -221,7 +222,7 @@ pub mod tests {
             "cp,ap",
             "a lookup has the right fencing token with another owner",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 edit.call(
                     grant.acked + 1,
                     1,
@@ -234,7 +235,7 @@ pub mod tests {
             "cp,ap",
             "a lookup has a grant before it was requested",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 edit.call(grant.invoked - 2_000, 1, whereis(grant.key, Some(grant)));
                 Some(grant.key.into())
             },
@@ -260,7 +261,7 @@ pub mod tests {
             "cp,ap",
             "a registration with an unknown outcome is applied",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 edit.remove_response(&real.ops[grant.op], EventKind::Info);
                 Some(grant.key.into())
             },
@@ -271,7 +272,7 @@ pub mod tests {
             Some(grant.key.into())
         }),
         Mutation::harmless("cp,ap", "a lookup has a grant before its response", |real, edit| {
-            let grant = stays(real, edit)?;
+            let grant = pick_lasting_grant(real, edit)?;
             edit.call(grant.invoked + 1, 1, whereis(grant.key, Some(grant)));
             Some(grant.key.into())
         }),

@@ -4,19 +4,18 @@
 //! For example, server 2 shows Alice as the owner of `job-1` at 3 s, and no owner at 4 s. That is a
 //! violation if the grant has no lease, and no other request has touched the name.
 //!
-//! The check uses these terms of `analysis::observations` and `analysis::knowledge`:
+//! A *look* is the period of one response, or of one snapshot of a server's state. Each look
+//! belongs to a *viewpoint*: one incarnation of a server or, for totally ordered responses, the
+//! whole cluster. [`Knowledge`] says from when each viewpoint *knows* a grant, because it has
+//! acknowledged or shown the grant, or has had time to learn of it. A later look that lacks the
+//! grant is a loss.
 //!
-//! - A *viewpoint* is a source that must be consistent with itself: one incarnation of a server or,
-//!   for totally ordered responses, the whole cluster.
-//! - An *observation* is what a response, or a series of samples of one server's state, showed of
-//!   one entry. A *look* is the period of one such response or sample.
-//! - A viewpoint *knows* a grant once it has acknowledged or shown the grant, or has had time to
-//!   learn of it.
+//! A correct system is not accused, because a look is left out if it has a possible *excuse*:
 //!
-//! A loss is a look that lacks a grant that its viewpoint knew. The check cannot accuse a correct
-//! system, because it skips every look that has a possible *excuse*: a deletion may have reached
-//! the server, the lease may have expired there, or the grant may have lost a conflict with another
-//! owner's grant. A restarted server is a new viewpoint, which at first knows nothing.
+//! - A deletion may have reached the server, or the lease may have expired there.
+//! - A *competitor*, which is another owner's grant of the name, may have won a conflict.
+//!
+//! A restarted server is a new viewpoint, which at first knows nothing.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -26,7 +25,9 @@ use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
-use crate::analysis::observations::{ObservationIndex, Observations, Shown, ViewpointIndex};
+use crate::analysis::observations::{
+    Observation, ObservationIndex, Observations, Shown, ViewpointIndex,
+};
 use crate::analysis::propagation::Propagation;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -47,15 +48,22 @@ pub const GUARANTEE: Guarantee = Guarantee {
 fn check(timeline: &Timeline) -> GuaranteeResult {
     let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
-    let finder = LossFinder::new(timeline, &propagation);
+    let records = ConflictRecords::of(timeline);
 
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
     for entry in observations.entries() {
         let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
         for (grant, request) in entry.grants.iter().enumerate() {
-            match finder.judge(&knowledge, grant) {
-                Fate::Lost(loss) => result.add(Some(violation(timeline, &knowledge, grant, loss))),
+            let check = GrantCheck {
+                timeline,
+                propagation: &propagation,
+                records: &records,
+                knowledge: &knowledge,
+                grant,
+            };
+            match check.judge() {
+                Fate::Lost(violation) => result.add(Some(violation)),
                 Fate::Kept => result.add(None),
                 Fate::Unchecked if request.is_acked => unchecked += 1,
                 Fate::Unchecked => {}
@@ -74,103 +82,107 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 
 /// The outcome of checking one grant.
 enum Fate {
-    Lost(Loss),
-    /// Some server had to show the grant, and none lost it.
+    Lost(Violation),
+    /// Some server had to have the grant, and none lost it.
     Kept,
-    /// No server had to show the grant at any look.
+    /// No server was asked while it had to have the grant.
     Unchecked,
 }
 
-/// A look that lacks a grant without an excuse.
-#[derive(Clone, Copy)]
-struct Loss {
-    viewpoint: ViewpointIndex,
-    /// The time from which the viewpoint knew the grant, with the reason.
-    known: KnownSince,
-    observation: ObservationIndex,
-    look: Span,
-}
-
-/// The facts of a run that are needed to judge any grant. In its methods, `grant` is an index into
-/// the grants of the entry that `knowledge` is about.
-struct LossFinder<'t> {
+/// The check of one grant.
+struct GrantCheck<'t> {
     timeline: &'t Timeline<'t>,
     propagation: &'t Propagation<'t>,
-    /// The name and the losing owner of every conflict record.
-    recorded_losers: HashSet<(&'t str, &'t str)>,
-    /// True if the system keeps conflict records, and every server has reported its records.
-    has_all_records: bool,
+    records: &'t ConflictRecords<'t>,
+    knowledge: &'t Knowledge<'t>,
+    /// The grant's index in `knowledge.entry.grants`.
+    grant: usize,
 }
 
-impl<'t> LossFinder<'t> {
-    fn new(timeline: &'t Timeline<'t>, propagation: &'t Propagation<'t>) -> Self {
-        let mut recorded_losers = HashSet::new();
-        for record in timeline.reports.iter().flat_map(|report| report.records) {
-            let (owner, _) = &record.loser;
-            recorded_losers.insert((record.name.as_str(), owner.as_str()));
+/// A look at the grant's entry, from a viewpoint that already knew the grant.
+struct Look<'t> {
+    span: Span,
+    /// The response, or the series of equal snapshots, that the look belongs to.
+    seen: &'t Observation<'t>,
+    seen_index: ObservationIndex,
+    viewpoint: ViewpointIndex,
+    known: KnownSince,
+}
+
+/// A server at the moment of a response or a snapshot.
+#[derive(Clone, Copy)]
+struct Responder {
+    node: NodeId,
+    at: u64,
+    /// False if the response may include data from other servers.
+    is_own_state: bool,
+}
+
+impl Look<'_> {
+    fn responder(&self) -> Responder {
+        Responder { node: self.seen.node, at: self.span.to, is_own_state: self.seen.is_own }
+    }
+}
+
+impl<'t> GrantCheck<'t> {
+    fn judge(&self) -> Fate {
+        let looks = self.looks_before_deletion();
+
+        let losses = looks.iter().filter(|look| self.is_loss(look));
+        if let Some(first_loss) = losses.min_by_key(|look| look.span) {
+            return Fate::Lost(self.violation(first_loss));
         }
 
-        let reporters: HashSet<_> = timeline.reports.iter().map(|report| report.node).collect();
-        let has_all_records = timeline.run.guarantees.records
-            && timeline.core().iter().all(|node| reporters.contains(node));
-        Self { timeline, propagation, recorded_losers, has_all_records }
+        // The grant passes only if some server had no excuse at all.
+        let was_tested = looks.iter().any(|look| !self.may_have_lost_conflict(look.responder()));
+        if was_tested || self.was_kept_until_deleted() { Fate::Kept } else { Fate::Unchecked }
     }
 
-    /// Examines the observations of every viewpoint that knew the grant, for the earliest loss.
-    fn judge(&self, knowledge: &Knowledge, grant: usize) -> Fate {
-        let mut is_checked = false;
-        let mut first_loss: Option<Loss> = None;
+    /// Returns the looks that neither a deletion nor the lease can excuse. Of a series of equal
+    /// snapshots, the first one after the viewpoint knew the grant stands for the others.
+    fn looks_before_deletion(&self) -> Vec<Look<'t>> {
+        let Self { knowledge, grant, .. } = *self;
+
         // The time from which each server has an excuse is costly to compute, so it is cached.
         let mut excused_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
 
+        let mut looks = Vec::new();
         for (&viewpoint, &known) in knowledge.known(grant) {
-            for (observation, seen) in knowledge.seen_by(viewpoint) {
-                let Some(look) = seen.after(known.at) else { continue };
-                let lacks_grant = knowledge.lacks(grant, seen);
+            for (seen_index, seen) in knowledge.seen_by(viewpoint) {
+                let Some(span) = seen.after(known.at) else { continue };
 
-                // Skip the look if a deletion or the lease may excuse it.
                 let excused_from = match seen.shown {
-                    // This is the response to a deletion, which cannot be its own excuse.
+                    // The response is about the fencing token of another grant.
+                    Shown::Not(_) | Shown::Ended(_) if !knowledge.lacks(grant, seen) => continue,
+                    // A deletion has found the entry, and cannot be its own excuse.
                     Shown::Somebody => knowledge.excused_from(grant, seen.node, seen.call),
-                    // The response is about another grant's fencing token.
-                    Shown::Not(_) | Shown::Ended(_) if !lacks_grant => continue,
                     _ => *excused_by_node
                         .entry(seen.node)
                         .or_insert_with(|| knowledge.excused_from(grant, seen.node, None)),
                 };
-                if look.to >= excused_from {
-                    continue;
-                }
-
-                // Once the grant counts as checked, only a loss can change the outcome.
-                if is_checked && !lacks_grant {
-                    continue;
-                }
-                let viewer = Viewer { node: seen.node, at: look.to, is_own_state: seen.is_own };
-                if self.may_have_lost_conflict(knowledge, grant, viewer) {
-                    continue;
-                }
-                is_checked = true;
-
-                // A server that shows a competitor with a better claim may still have the grant.
-                let is_loss = lacks_grant && !knowledge.may_be_shadowed(grant, observation, look);
-                if is_loss && first_loss.is_none_or(|first| look < first.look) {
-                    first_loss = Some(Loss { viewpoint, known, observation, look });
+                if span.to < excused_from {
+                    looks.push(Look { span, seen, seen_index, viewpoint, known });
                 }
             }
         }
+        looks
+    }
 
-        match first_loss {
-            Some(loss) => Fate::Lost(loss),
-            None if is_checked || self.was_kept_until_deleted(knowledge, grant) => Fate::Kept,
-            None => Fate::Unchecked,
-        }
+    /// Returns whether the look lacks the grant, although no competitor can explain that. A
+    /// competitor may have won a conflict, or may *shadow* the grant until the conflict is
+    /// resolved.
+    fn is_loss(&self, look: &Look) -> bool {
+        self.knowledge.lacks(self.grant, look.seen)
+            && !self.may_have_lost_conflict(look.responder())
+            && !self.knowledge.may_be_shadowed(self.grant, look.seen_index, look.span)
     }
 
     /// Returns whether a viewpoint that knew the grant deleted it by its fencing token. If the
     /// grant had been lost, the response would have been "already deleted".
-    fn was_kept_until_deleted(&self, knowledge: &Knowledge, grant: usize) -> bool {
+    fn was_kept_until_deleted(&self) -> bool {
+        let Self { knowledge, grant, .. } = *self;
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
+
         for deletion in &knowledge.entry.ends {
             if deletion.acked.is_none() || deletion.target != EndTarget::Token(token) {
                 continue;
@@ -179,10 +191,11 @@ impl<'t> LossFinder<'t> {
             let Some(known) = knowledge.known(grant).get(&viewpoint) else { continue };
 
             // The response tests the server only if the server had no excuse to lack the grant.
-            let viewer = Viewer { node: deletion.node, at: deletion.span.to, is_own_state: true };
+            let server =
+                Responder { node: deletion.node, at: deletion.span.to, is_own_state: true };
             if known.at < deletion.span.from
-                && viewer.at < knowledge.excused_from(grant, viewer.node, Some(deletion.call))
-                && !self.may_have_lost_conflict(knowledge, grant, viewer)
+                && server.at < knowledge.excused_from(grant, server.node, Some(deletion.call))
+                && !self.may_have_lost_conflict(server)
             {
                 return true;
             }
@@ -190,9 +203,10 @@ impl<'t> LossFinder<'t> {
         false
     }
 
-    /// Returns whether the viewer may have learnt that the grant lost a conflict.
-    fn may_have_lost_conflict(&self, knowledge: &Knowledge, grant: usize, viewer: Viewer) -> bool {
-        let mut competitors = knowledge.competitors(grant, viewer.node, viewer.at).peekable();
+    /// Returns whether the server may have learnt that the grant lost a conflict.
+    fn may_have_lost_conflict(&self, server: Responder) -> bool {
+        let Self { knowledge, grant, .. } = *self;
+        let mut competitors = knowledge.competitors(grant, server.node, server.at).peekable();
         if competitors.peek().is_none() {
             return false;
         }
@@ -200,10 +214,10 @@ impl<'t> LossFinder<'t> {
         // A conflict leaves a record. Without a record, a competitor is an excuse only if the
         // record may have been lost too.
         let request = &knowledge.entry.grants[grant];
-        if self.recorded_losers.contains(&(knowledge.entry.key, request.owner)) {
+        if self.records.losers.contains(&(knowledge.entry.key, request.owner)) {
             return true;
         }
-        if self.would_record_survive(viewer) {
+        if self.would_record_survive(server) {
             return false;
         }
 
@@ -211,47 +225,63 @@ impl<'t> LossFinder<'t> {
         competitors.any(|competitor| !knowledge.is_gone_everywhere(competitor, request.span.from))
     }
 
-    /// Returns whether a conflict record behind the viewer's state would be reported at the end.
-    fn would_record_survive(&self, viewer: Viewer) -> bool {
-        if !self.has_all_records {
+    /// Returns whether the record of a conflict that the server knew of would be reported.
+    fn would_record_survive(&self, server: Responder) -> bool {
+        if !self.records.is_complete {
             return false;
         }
 
-        // The record is at the viewer's own server, unless that server may have consulted others.
+        // The record is at this server, unless the server may have consulted others.
         let nodes = self.timeline.run.header.nodes.iter();
-        let mut sources = nodes.filter(|node| **node == viewer.node || !viewer.is_own_state);
-        sources.all(|node| self.propagation.kept_until(*node, viewer.at) == u64::MAX)
+        let mut sources = nodes.filter(|node| **node == server.node || !server.is_own_state);
+        sources.all(|node| self.propagation.kept_until(*node, server.at) == u64::MAX)
+    }
+
+    fn violation(&self, loss: &Look) -> Violation {
+        let Self { timeline, knowledge, grant, .. } = *self;
+        let entry = knowledge.entry;
+
+        let (why_known, from) = knowledge.reason(loss.viewpoint, loss.known);
+        let shown = entry.report(timeline, loss.seen, loss.span);
+        let lost = entry.describe(grant);
+        let text = format!("{why_known}, yet {shown}, although nothing can have deleted {lost}");
+
+        // The viewpoint often knows the grant from the very request that created it.
+        let mut calls = vec![entry.grants[grant].call];
+        calls.extend(knowledge.call_of(loss.known));
+        calls.extend(loss.seen.call);
+        calls.dedup();
+
+        let span = Span { from, to: loss.span.to };
+        Violation { culprit: loss.seen.call, ..Violation::new(entry.key, text, span, calls) }
     }
 }
 
-/// A server at the end of a look.
-#[derive(Clone, Copy)]
-struct Viewer {
-    node: NodeId,
-    at: u64,
-    /// False if the server's response may include data from other servers.
-    is_own_state: bool,
+/// The conflict records that the servers have reported to the referee.
+struct ConflictRecords<'t> {
+    /// The name and the losing owner of each record.
+    losers: HashSet<(&'t str, &'t str)>,
+    /// True if the system keeps records, and all servers that must agree at the end have reported.
+    is_complete: bool,
 }
 
-fn violation(timeline: &Timeline, knowledge: &Knowledge, grant: usize, loss: Loss) -> Violation {
-    let entry = knowledge.entry;
-    let seen = &entry.observations[loss.observation];
+impl<'t> ConflictRecords<'t> {
+    fn of(timeline: &'t Timeline<'t>) -> Self {
+        let mut losers = HashSet::new();
+        for record in timeline.reports.iter().flat_map(|report| report.records) {
+            let (owner, _) = &record.loser;
+            losers.insert((record.name.as_str(), owner.as_str()));
+        }
 
-    let (why_known, from) = knowledge.reason(loss.viewpoint, loss.known);
-    let shown = entry.report(timeline, seen, loss.look);
-    let lost = entry.describe(grant);
-    let text = format!("{why_known}, yet {shown}, although nothing can have deleted {lost}");
-
-    // The viewpoint often knows the grant from the very request that created it.
-    let mut calls = vec![entry.grants[grant].call];
-    calls.extend(knowledge.call_of(loss.known));
-    calls.extend(seen.call);
-    calls.dedup();
-
-    let span = Span { from, to: loss.look.to };
-    Violation { culprit: seen.call, ..Violation::new(entry.key, text, span, calls) }
+        let reporters: HashSet<_> = timeline.reports.iter().map(|report| report.node).collect();
+        let is_complete = timeline.run.guarantees.records
+            && timeline.core().iter().all(|node| reporters.contains(node));
+        Self { losers, is_complete }
+    }
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -259,7 +289,9 @@ pub mod tests {
     use crate::analysis::timeline::ObservedView;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::shared::history::{EndResult, EventKind, Operation, RegisterResult, View};
+    use crate::shared::history::{
+        EndResult, EventKind, HistoryEvent, Operation, RegisterResult, View,
+    };
 
     /// Chooses a grant without a lease, and a view that has to show it because the one before did.
     fn shown_twice<'t>(
@@ -304,9 +336,9 @@ pub mod tests {
             "ap",
             "a restarted server never gets a name back until the next heal",
             |real, edit| {
-                let (last, first) = around_restart(real)?;
+                let (last, first) = views_around_restart(real)?;
                 let grant = edit.pick(
-                    staying(real)
+                    lasting_grants(real)
                         .filter(|grant| grant.acked < last.from && is_only_grant(real, grant)),
                 )?;
                 hide_name(
@@ -330,7 +362,7 @@ pub mod tests {
             "one view lacks a member that the view before had",
             |real, edit| {
                 let (grant, seen) = shown_twice(real, edit, &real.groups, shows_member)?;
-                set_member(edit, grant, false, &[seen.node], Span::at(seen.at))
+                hide_member(edit, grant, &[seen.node], Span::at(seen.at))
             },
         ),
         Mutation::detected(
@@ -365,12 +397,12 @@ pub mod tests {
             },
         ),
         Mutation::detected("cp,ap", "a server never learns of a name", |real, edit| {
-            let grant = stays(real, edit)?;
+            let grant = pick_lasting_grant(real, edit)?;
             let peer = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
             edit.remove(|event| {
                 event.node == Some(peer) && event.operation.key().as_str() == grant.key
             });
-            watch_longer(real, edit);
+            prolong_views(real, edit);
             hide_name(edit, grant.key, &[peer], ALWAYS)
         }),
         Mutation::detected(
@@ -395,13 +427,14 @@ pub mod tests {
             "ap",
             "a name is gone, and is unregistered only on the other side of a partition",
             |real, edit| {
-                let (grant, partition, (here, there)) = kept_in_partition(real, edit)?;
+                let PartitionedGrant { grant, partition, home, peer } =
+                    pick_partitioned_grant(real, edit)?;
                 edit.call(
                     partition.from + MS,
-                    there,
+                    peer,
                     unregister(grant.key, Some(grant.token), EndResult::Now),
                 );
-                edit.call(partition.from + 2 * MS, here, whereis(grant.key, None));
+                edit.call(partition.from + 2 * MS, home, whereis(grant.key, None));
                 Some(grant.key.into())
             },
         ),
@@ -432,11 +465,11 @@ pub mod tests {
                 )?;
                 let peer =
                     edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
-                let is_other = |event: &crate::shared::history::HistoryEvent| {
+                let is_early = |event: &HistoryEvent| {
                     event.node == Some(peer) && event.time < grant.acked + MS
                 };
                 edit.remove(|event| {
-                    is_other(event) && matches!(event.operation, Operation::View(_))
+                    is_early(event) && matches!(event.operation, Operation::View(_))
                 });
                 edit.call(grant.acked + 1, peer, whereis(grant.key, None));
                 Some(grant.key.into())
@@ -446,7 +479,7 @@ pub mod tests {
             let kill = real.faults.felt().find(|fault| fault.kills())?;
             let node = *kill.nodes.first()?;
             let started = kill.end?.to;
-            observe(
+            add_view(
                 edit,
                 started + 1,
                 View { node, names: Default::default(), groups: Default::default(), leader: None },

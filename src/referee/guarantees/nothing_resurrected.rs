@@ -3,22 +3,24 @@
 //! For example, server 1 acknowledges at 3 s that Alice's grant of `job-1`, with fencing token 7,
 //! is deleted. It is a violation if the same server shows `job-1` with fencing token 7 at 9 s.
 //!
-//! The check uses these terms of `analysis::observations` and `analysis::knowledge`:
+//! A *look* is the period of one response, or of one snapshot of a server's state. Each look
+//! belongs to a *viewpoint*: one incarnation of a server or, for totally ordered responses, the
+//! whole cluster. [`Knowledge`] says from when a grant is *gone* at each viewpoint, because the
+//! viewpoint has deleted or dropped the grant, or has had time to learn of its deletion. A later
+//! look that shows the grant is a *reappearance*.
 //!
-//! - A *viewpoint* is a source that must be consistent with itself: one incarnation of a server or,
-//!   for totally ordered responses, the whole cluster.
-//! - An *observation* is what a response, or a series of samples of one server's state, showed of
-//!   one entry. A *look* is the period of one such response or sample.
-//! - A grant is *gone* at a viewpoint that has deleted or dropped it, or has had time to learn of
-//!   its deletion. A grant that may merely be hidden, by its lease or by a competitor, is not gone.
+//! A correct system is not accused, for three reasons:
 //!
-//! The check cannot accuse a correct system. A server that lags or is partitioned away may keep
-//! showing a deleted grant, because the grant is not yet gone there. And a look is a violation only
-//! if every grant that could explain it is gone, so an entry may be created again.
+//! - A server that lags or is partitioned away may keep showing a deleted grant, because the grant
+//!   is not yet gone there.
+//! - A grant that may merely be hidden, by its lease or by another owner's grant, is not gone.
+//! - An entry may be created again, so every grant that could explain a look must be gone.
 //!
 //! Throughout this file, `grant` is an index into the grants of one entry.
 
 use std::collections::BTreeMap;
+
+use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeId, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
@@ -75,43 +77,18 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 }
 
 /// Returns the first reappearance of each grant that has one.
-///
-/// An observation may match several grants, its *candidates*, because lists of members have no
-/// fencing tokens. Suppose that a member joins at 1 s, is gone at 2 s, and asks to join again at
-/// 5 s. A look that shows the member is then a reappearance only if it lies between 2 s and 5 s, or
-/// after both grants are gone. It is attributed to the grant that was the last to go.
 fn first_reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
-    let entry = knowledge.entry;
     let mut first = BTreeMap::<usize, Reappearance>::new();
-    for (observation, seen) in entry.indexed_observations() {
+
+    // An observation is a response, or a series of snapshots that show the entry in the same state.
+    // Its candidates are the grants that it may refer to.
+    for (observation, seen) in knowledge.entry.indexed_observations() {
         let Some(viewpoint) = seen.viewpoint else { continue };
-
-        // The candidates are in the order of their requests. One that is never gone explains every
-        // look from its request on.
         let candidates = knowledge.candidates(observation);
-        let mut last_to_go: Option<(usize, KnownSince)> = None;
-        for (position, &candidate) in candidates.iter().enumerate() {
-            let Some(&candidate_gone) = knowledge.gone(candidate).get(&viewpoint) else { break };
-            let (grant, gone) = match last_to_go {
-                Some((grant, gone)) if gone.at > candidate_gone.at => (grant, gone),
-                _ => (candidate, candidate_gone),
-            };
-            last_to_go = Some((grant, gone));
 
-            // Find a look after all candidates so far were gone, and before the next was requested.
-            let next = candidates.get(position + 1);
-            let next_requested = next.map_or(u64::MAX, |next| entry.grants[*next].span.from);
+        for Gap { grant, gone, until } in gaps(knowledge, viewpoint, candidates) {
             let Some(look) = seen.after(gone.at) else { continue };
-            if look.to >= next_requested {
-                continue;
-            }
-
-            // The grant may count as gone only because another server lacked it. If nothing can
-            // have deleted the grant, the two servers merely differ about it.
-            if let Basis::Observation(absence, absence_look) = gone.basis
-                && entry.observations[absence].node != seen.node
-                && absence_look.to < knowledge.excused_from(grant, seen.node, None)
-            {
+            if look.to >= until || is_mere_disagreement(knowledge, grant, gone, seen.node) {
                 continue;
             }
 
@@ -123,7 +100,57 @@ fn first_reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     first
 }
 
-/// A look that only grants that are gone at its viewpoint can explain.
+/// A period in which all grants that had been requested so far were gone. It may be empty.
+#[derive(Clone, Copy)]
+struct Gap {
+    /// The grant that was the last to go. A reappearance in the gap is attributed to this grant.
+    grant: usize,
+    /// The beginning of the gap, with the reason why the grant was gone.
+    gone: KnownSince,
+    /// The time of the next request, or `u64::MAX` if there is none.
+    until: u64,
+}
+
+/// Returns the periods in which a viewpoint must not show any of the candidates, which are in the
+/// order of their requests.
+///
+/// There can be several candidates, because lists of members have no fencing tokens. For example, a
+/// member joins at 1 s, is gone at 2 s, asks to join again at 5 s, and is gone again at 8 s. One
+/// gap then lasts from 2 s to 5 s, and another begins at 8 s.
+fn gaps(knowledge: &Knowledge, viewpoint: ViewpointIndex, candidates: &[usize]) -> Vec<Gap> {
+    let mut gaps: Vec<Gap> = Vec::new();
+    for (position, &grant) in candidates.iter().enumerate() {
+        // A grant that is never gone explains every look from its request on.
+        let Some(&gone) = knowledge.gone(grant).get(&viewpoint) else { break };
+        let until = match candidates.get(position + 1) {
+            Some(&next) => knowledge.entry.grants[next].span.from,
+            None => u64::MAX,
+        };
+
+        // An earlier grant may have outlasted this one.
+        let gap = match gaps.last() {
+            Some(&previous) if previous.gone.at > gone.at => Gap { until, ..previous },
+            _ => Gap { grant, gone, until },
+        };
+        gaps.push(gap);
+    }
+    gaps
+}
+
+/// Returns whether the grant counts as gone only because a server other than `node` lacked it,
+/// when nothing can have deleted it yet. If `node` shows the grant, the two servers merely differ.
+fn is_mere_disagreement(
+    knowledge: &Knowledge,
+    grant: usize,
+    gone: KnownSince,
+    node: NodeId,
+) -> bool {
+    let Basis::Observation(absence, look) = gone.basis else { return false };
+    knowledge.entry.observations[absence].node != node
+        && look.to < knowledge.excused_from(grant, node, None)
+}
+
+/// A look that shows a grant after it was gone.
 struct Reappearance {
     viewpoint: ViewpointIndex,
     observation: ObservationIndex,
@@ -137,7 +164,7 @@ impl Reappearance {
         let entry = knowledge.entry;
         let seen = &entry.observations[self.observation];
 
-        // A server that knew the grant only by a deadline may never have had it before.
+        // If the server knew the grant only because it was due, it may never have had the grant.
         let known = knowledge.known(grant).get(&self.viewpoint);
         let may_be_late = known.is_some_and(|known| matches!(known.basis, Basis::Due(_)));
 
@@ -213,7 +240,7 @@ fn find_second_deletion(
 /// Returns whether some look would have been a violation, had it shown the grant. Only then does
 /// the grant count as a case.
 fn would_reappearance_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
-    let is_name = knowledge.entry.member.is_none();
+    let is_member = knowledge.entry.member.is_some();
     for (&viewpoint, gone) in knowledge.gone(grant) {
         for (_, seen) in knowledge.seen_by(viewpoint) {
             // Other observations do not reveal who holds the entry.
@@ -221,12 +248,12 @@ fn would_reappearance_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
                 continue;
             }
 
-            // A member has no fencing token, so any other grant of the member would explain the
-            // look. Such a grant may begin or end within the observation, so try both ends.
-            for look in seen.after(gone.at).into_iter().chain([seen.last()]) {
-                if gone.at < look.from
-                    && (is_name || !may_any_grant_exist(knowledge, viewpoint, look))
-                {
+            // Another grant may begin or end within a series of snapshots, so try both its ends.
+            let first_and_last = [seen.after(gone.at), Some(seen.last())];
+            for look in first_and_last.into_iter().flatten().filter(|look| gone.at < look.from) {
+                // A list has no fencing tokens, so any other grant of a member would explain it.
+                let is_ambiguous = is_member && may_any_grant_exist(knowledge, viewpoint, look);
+                if !is_ambiguous {
                     return true;
                 }
             }
@@ -242,10 +269,11 @@ fn may_any_grant_exist(knowledge: &Knowledge, viewpoint: ViewpointIndex, look: S
     })
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{MS, Mutation, SECOND, violation_text};
     use crate::shared::history::{EndResult, EventKind, Operation, RegisterResult};
@@ -253,9 +281,9 @@ pub mod tests {
     #[test]
     fn a_server_that_never_showed_a_name_may_only_have_received_it_late() {
         let text = violation_text(&GUARANTEE, "ap", |real, edit| {
-            let grant = stays(real, edit)?;
+            let grant = pick_lasting_grant(real, edit)?;
             let node = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
-            watch_longer(real, edit);
+            prolong_views(real, edit);
             edit.remove(|event| {
                 event.node == Some(node) && event.operation.key().as_str() == grant.key
             });
@@ -267,8 +295,8 @@ pub mod tests {
     #[test]
     fn the_server_that_granted_a_name_cannot_have_received_it_late() {
         let text = violation_text(&GUARANTEE, "ap", |real, edit| {
-            let grant = stays(real, edit)?;
-            watch_longer(real, edit);
+            let grant = pick_lasting_grant(real, edit)?;
+            prolong_views(real, edit);
             let gap = Span { from: real.run_end(), to: real.run_end() + 10 * SECOND };
             hide_name(edit, grant.key, &[grant.node?], gap)
         });
@@ -280,14 +308,15 @@ pub mod tests {
             "ap",
             "a restarted server shows a name again that had been deleted long before",
             |real, edit| {
-                let (last, first) = around_restart(real)?;
-                let (grant, ..) = edit.pick(endings(real).filter(|(_, _, at)| *at < last.from))?;
+                let (last, first) = views_around_restart(real)?;
+                let DeletedGrant { grant, .. } =
+                    edit.pick(deleted_grants(real).filter(|deleted| deleted.at < last.from))?;
                 let healed = real.faults.last_heal()?;
                 show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
             },
         ),
         Mutation::detected("cp,ap", "a deleted name comes back for five seconds", |real, edit| {
-            let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
+            let DeletedGrant { grant, at, .. } = pick_shown_and_deleted_grant(real, edit)?;
             show_name(
                 edit,
                 grant,
@@ -296,7 +325,7 @@ pub mod tests {
             )
         }),
         Mutation::detected("cp,ap", "a deleted name is back in one view", |real, edit| {
-            let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
+            let DeletedGrant { grant, node, at } = pick_shown_and_deleted_grant(real, edit)?;
             let seen =
                 edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
             show_name(edit, grant, &[node], Span::at(seen.at))
@@ -305,9 +334,9 @@ pub mod tests {
             "cp,ap",
             "a deleted name never goes away at one server",
             |real, edit| {
-                let (grant, _, at) = ended(real, edit)?;
+                let DeletedGrant { grant, at, .. } = pick_deleted_grant(real, edit)?;
                 let node = edit.pick(never_killed(real))?;
-                watch_longer(real, edit);
+                prolong_views(real, edit);
                 show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
             },
         ),
@@ -315,7 +344,7 @@ pub mod tests {
             "cp,ap",
             "a server that has just deleted a grant responds with it",
             |real, edit| {
-                let (grant, node, at) = ended(real, edit)?;
+                let DeletedGrant { grant, node, at } = pick_deleted_grant(real, edit)?;
                 let taken =
                     RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
                 edit.call(at + 1, node, register(grant.key, "latecomer", taken));
@@ -323,7 +352,7 @@ pub mod tests {
             },
         ),
         Mutation::detected("ap", "a server deletes a grant twice", |real, edit| {
-            let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
+            let DeletedGrant { grant, node, at } = pick_shown_and_deleted_grant(real, edit)?;
             edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
         }),
@@ -339,13 +368,13 @@ pub mod tests {
                     Some((grant, shown.filter(|seen| !shows_member(seen.view, grant)).nth(1)?))
                 })
             }))?;
-            set_member(edit, grant, true, &[seen.node], Span::at(seen.at))
+            show_member(edit, grant, &[seen.node], Span::at(seen.at))
         }),
         Mutation::detected(
             "cp,ap",
             "a server responds “not found” for a name that it keeps showing",
             |real, edit| {
-                let grant = stays(real, edit)?;
+                let grant = pick_lasting_grant(real, edit)?;
                 edit.call(
                     grant.acked + MS,
                     grant.node?,
@@ -401,18 +430,19 @@ pub mod tests {
             "ap",
             "the other side of a partition still shows a deleted name",
             |real, edit| {
-                let (grant, partition, (here, there)) = kept_in_partition(real, edit)?;
+                let PartitionedGrant { grant, partition, home, peer } =
+                    pick_partitioned_grant(real, edit)?;
                 let later = Span { from: partition.from, to: u64::MAX };
                 edit.remove(|event| {
                     event.time > partition.from && event.operation.key().as_str() == grant.key
                 });
                 edit.call(
                     partition.from + MS,
-                    there,
+                    peer,
                     unregister(grant.key, Some(grant.token), EndResult::Now),
                 );
                 hide_name(edit, grant.key, &real.run.header.nodes, later);
-                show_name(edit, grant, &[here], partition)
+                show_name(edit, grant, &[home], partition)
             },
         ),
         Mutation::harmless(
@@ -433,7 +463,7 @@ pub mod tests {
             },
         ),
         Mutation::harmless("cp,ap", "an unregister has an unknown outcome", |real, edit| {
-            let (grant, ..): (&AckedGrant, _, _) = ended(real, edit)?;
+            let DeletedGrant { grant, .. } = pick_deleted_grant(real, edit)?;
             edit.remove_response(
                 &real.ops[real.names.ended_by(grant).next()?.call],
                 EventKind::Info,
@@ -441,7 +471,7 @@ pub mod tests {
             Some(grant.key.into())
         }),
         Mutation::unknown("cp,ap", "nobody reads a name after its deletion", |real, edit| {
-            let (grant, ..) = ended(real, edit)?;
+            let DeletedGrant { grant, .. } = pick_deleted_grant(real, edit)?;
             let kept = [grant.op, real.names.ended_by(grant).next()?.call]
                 .map(|call| real.ops[call].index);
             edit.remove(|event| !kept.contains(&event.end_of.unwrap_or(event.index)));

@@ -147,6 +147,8 @@ fn held_twice(DoubleHold { lock, homes, span }: DoubleHold) -> Violation {
     Violation::new(&lock_name(lock), text, span, [])
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::grants::AckedGrant;

@@ -65,6 +65,8 @@ fn evidence(timeline: &Timeline, duplicate: &Duplicate) -> Vec<OpIndex> {
     calls
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;

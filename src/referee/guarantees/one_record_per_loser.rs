@@ -251,6 +251,8 @@ fn untested_reason(timeline: &Timeline) -> Option<String> {
     None
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -347,7 +349,7 @@ pub mod tests {
                 let granted = |token: &str| RegisterResult::granted(token.into());
                 edit.call(at, nodes[0], register("raced", "first", granted("8")));
                 edit.call(at, nodes[1], register("raced", "second", granted("9")));
-                watch_longer(real, edit);
+                prolong_views(real, edit);
                 let winner = AckedGrant {
                     key: "raced",
                     owner: "first",

@@ -131,6 +131,8 @@ impl<'t> ResourceWrite<'t> {
     }
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::grants::AckedGrant;

@@ -96,6 +96,8 @@ fn violation(timeline: &Timeline, grant: &NewGrant, earlier: &NewGrant) -> Viola
     Violation::of_call(timeline, grant.call, text, [earlier.call])
 }
 
+/// Mutations of recorded histories (see `mutations.rs`). Each reads the original timeline `real`,
+/// changes the copy in `edit`, and returns the key that it affected.
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::grants::AckedGrant;

@@ -1,14 +1,20 @@
 //! Finds the grants that have definitely lost a conflict, but have no conflict record.
 //!
-//! Two overlapping grants do not prove a loss, because one may have been deleted before any server
-//! knew both. Only two things are proof:
+//! Without consensus, two owners may be granted the same name. A server that learns of both grants
+//! first *shadows* the younger one: it shows the older grant instead. The conflict is *resolved*
+//! when a server deletes the loser, which also creates the record (protocol A4, A6).
+//!
+//! Two overlapping grants therefore do not prove a loss, because one may have been deleted before
+//! the conflict was resolved. Only two things are proof:
 //!
 //! - A *notice*: a server has notified the owner, or a watcher, that the grant has lost.
-//! - A *replacement*: a server that knew the grant shows a competitor in its place, although
-//!   neither a deletion nor the lease can have removed the grant.
+//! - A *replacement*: a server shadows the grant, and the conflict must have been resolved before a
+//!   deletion or the lease can have removed the grant. For example, Bob's server shows Alice from
+//!   the heal until the end of the run, although Bob has no lease and never released the name.
 //!
-//! Records are kept in memory, so a proof counts only if its server cannot have been killed before
-//! it had passed the record on.
+//! Records are kept in memory, so a proof counts only if no fault can have destroyed the record.
+//!
+//! Throughout this file, `grant` is an index into the grants of one name.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +39,7 @@ pub(super) fn losers_without_record(
     let entry = contest.knowledge.entry;
     let mut violations = Vec::new();
     for (grant, request) in entry.grants.iter().enumerate() {
+        // A record names its loser by fencing token, so a grant without a known one is left out.
         let Some(token) = request.token else { continue };
         if contest.records.contains_key(token) {
             continue;
@@ -84,7 +91,7 @@ impl LossNotice<'_> {
     }
 }
 
-/// Returns the notices of each name.
+/// Collects the notices of the whole run, by name.
 pub(super) fn loss_notices<'t>(timeline: &Timeline<'t>) -> BTreeMap<&'t str, Vec<LossNotice<'t>>> {
     let mut notices = BTreeMap::<&str, Vec<_>>::new();
 
@@ -114,17 +121,23 @@ pub(super) fn loss_notices<'t>(timeline: &Timeline<'t>) -> BTreeMap<&'t str, Vec
     notices
 }
 
-/// Finds a server that knew the grant, and then showed a competitor that had replaced it.
+/// Finds a server that knew the grant, and then showed another owner's grant that had replaced it.
 fn find_replacement(contest: &NameContest, grant: usize) -> Option<ProofOfLoss> {
     let knowledge = &contest.knowledge;
     for (&viewpoint, known) in knowledge.known(grant) {
         for (observation, seen) in knowledge.seen_by(viewpoint) {
             let Some(look) = seen.after(known.at) else { continue };
-            let shows_competitor = seen.is_own
+
+            // The server must name the other owner, and from its own state.
+            let is_shadowed = seen.is_own
                 && matches!(seen.shown, Shown::Holder(..))
                 && knowledge.may_be_shadowed(grant, observation, look);
+            if !is_shadowed {
+                continue;
+            }
 
-            if shows_competitor && proves_loss(contest, grant, viewpoint, seen, look) {
+            let shadowing = Shadowing { grant, viewpoint, seen, look };
+            if shadowing.was_resolved(contest) && shadowing.would_record_survive(contest) {
                 let shown = knowledge.entry.report(contest.timeline, seen, look);
                 let text = format!("{shown} in its place");
                 return Some(ProofOfLoss { text, at: look.to, call: seen.call });
@@ -134,44 +147,57 @@ fn find_replacement(contest: &NameContest, grant: usize) -> Option<ProofOfLoss> 
     None
 }
 
-/// Returns whether a server that showed a competitor during `look` proves that the grant must have
-/// a record. `viewpoint` is that server's incarnation.
-fn proves_loss(
-    contest: &NameContest,
+/// A server that knew a grant, but showed another owner instead.
+struct Shadowing<'t> {
     grant: usize,
+    /// The incarnation of the server.
     viewpoint: ViewpointIndex,
-    seen: &Observation,
+    /// The response, or the series of equal snapshots of the server, that shows the other owner.
+    seen: &'t Observation<'t>,
+    /// The period of that response, or of the first snapshot after the server knew the grant.
     look: Span,
-) -> bool {
-    let NameContest { knowledge, propagation, .. } = contest;
+}
 
-    // From this time on, a deletion or the lease may explain the grant's absence.
-    let excused_from = knowledge.excused_from(grant, seen.node, None);
-    if look.to >= excused_from {
-        return false;
+impl Shadowing<'_> {
+    /// Returns whether the conflict must have been resolved before anything else can have removed
+    /// the grant.
+    fn was_resolved(&self, contest: &NameContest) -> bool {
+        let Self { grant, viewpoint, seen, look } = *self;
+        let NameContest { knowledge, propagation, .. } = contest;
+
+        // From this time on, a deletion or the lease may explain the grant's absence.
+        let excused_from = knowledge.excused_from(grant, seen.node, None);
+        if look.to >= excused_from {
+            return false;
+        }
+
+        // The server was seen without the grant when nothing can have shadowed it.
+        if let Some(gone) = knowledge.gone(grant).get(&viewpoint)
+            && matches!(gone.basis, Basis::Observation(..))
+            && gone.at < excused_from
+        {
+            return true;
+        }
+
+        // All servers agree on the other owner at the end of the run.
+        let is_final = seen.is_last_view() && contest.final_state == Some(seen.shown);
+        if is_final && seen.last().to < excused_from {
+            return true;
+        }
+
+        // The other owner is still shown after twice the time that replication may take.
+        let resolved_by = propagation.settled(propagation.settled(look.to));
+        seen.after(resolved_by).is_some_and(|late| late.to < excused_from)
     }
 
-    // The server that created the grant writes the record, so it must not be killed either.
-    let request = &knowledge.entry.grants[grant];
-    if !is_remembered(contest, seen.node, look.to)
-        || !is_remembered(contest, request.home, request.span.to.min(look.to))
-    {
-        return false;
+    /// Returns whether no fault can have made the servers forget the conflict. That includes the
+    /// server that created the grant, because it normally writes the record.
+    fn would_record_survive(&self, contest: &NameContest) -> bool {
+        let request = &contest.knowledge.entry.grants[self.grant];
+        let granted_by = request.span.to.min(self.look.to);
+        is_remembered(contest, self.seen.node, self.look.to)
+            && is_remembered(contest, request.home, granted_by)
     }
-
-    // Until the conflict is resolved, the competitor merely hides the grant, and there is no record
-    // yet. Any of three signs shows that it was resolved: the grant was later seen to be gone, the
-    // run ended in this state, or the state lasted for twice the time that replication may take.
-    let was_seen_gone = knowledge
-        .gone(grant)
-        .get(&viewpoint)
-        .is_some_and(|gone| matches!(gone.basis, Basis::Observation(..)) && gone.at < excused_from);
-    let is_final = seen.is_last_view()
-        && contest.final_state == Some(seen.shown)
-        && seen.last().to < excused_from;
-    let resolved_by = propagation.settled(propagation.settled(look.to));
-    let has_lasted = seen.after(resolved_by).is_some_and(|late| late.to < excused_from);
-    was_seen_gone || is_final || has_lasted
 }
 
 /// Returns whether some server must still know at the end what `node` knew at the given time.
