@@ -317,8 +317,8 @@ impl<'a> GrantIndex<'a> {
         Span { from: grant.acked, to: self.may_end_at(grant).unwrap_or(run_end).min(run_end) }
     }
 
-    /// Adds a request that has created a grant with this fencing token. `token` is `None` if the
-    /// request has no response, and empty if the system has no fencing tokens.
+    /// Adds a request that has created a grant, or may have. `token` is `None` if the request has
+    /// no response, and empty if the system has no fencing tokens.
     fn add_request(
         &mut self,
         op: &ClientOp<'a>,

@@ -11,9 +11,8 @@
 //! stands for "never". A system *with consensus* is one whose writes are totally ordered.
 //!
 //! - [`timeline`]: indexes a run's operations ([`ops`]), [`grants`], [`faults`] and [`stalls`]
-//! - [`observations`], [`propagation`], [`hiding`], [`knowledge`]: what nodes showed of each entry,
-//!   how fast writes replicate, when a node may omit an entry, and therefore what each node must
-//!   have known
+//! - [`observations`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast
+//!   writes replicate, and therefore what each node must have known
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: anomalies that both
 //!   the guarantees and the figures need
 //! - [`horizons`], [`leased`], [`timers`], [`watches`]: evidence for the guarantees about leases
@@ -35,7 +34,6 @@ pub mod coverage;
 pub mod delays;
 pub mod faults;
 pub mod grants;
-mod hiding;
 pub mod horizons;
 pub mod impact;
 pub mod interrupted;

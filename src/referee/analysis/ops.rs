@@ -311,7 +311,7 @@ impl<'a> ClientOp<'a> {
         }
     }
 
-    /// Returns `None` if the operation has no result.
+    /// Describes the result, or returns `None` if the operation has none.
     fn describe_result(&self) -> Option<String> {
         let text = match self.operation {
             // Names and groups.

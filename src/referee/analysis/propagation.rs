@@ -11,9 +11,9 @@
 //! - A write may be lost altogether if its node is killed before the write is due, or if all nodes
 //!   are killed within one disturbance, which is a *wipe*.
 //!
-//! For example, let `confirmation` be 1 s and `convergence` 5 s, with a partition from 10 s to 20
-//! s. A write at 3 s is due everywhere at 4 s. A write at 12 s cannot cross the partition before 20
-//! s, and is due at 25 s.
+//! For example, let `confirmation` be 1 s and `convergence` 5 s, with a partition from 10 s
+//! to 20 s. A write at 3 s is due everywhere at 4 s. A write at 12 s cannot cross the partition
+//! before 20 s, and is due at 25 s.
 //!
 //! Nothing is ever due after a permanent fault at a node outside the *core*: a node that the fault
 //! has stopped or cut off from the majority.

@@ -1,9 +1,9 @@
 //! Finds *stale* reads: those that show a state that an acknowledged write had replaced before the
 //! read began.
 //!
-//! For example, the deletion of alice's *grant* (her registration of a name) is acknowledged at 5
-//! s, and a read that begins at 7 s still shows her. That read is stale, and its *age* is 2 s. A
-//! read that overlaps the deletion may show either state.
+//! For example, the deletion of alice's *grant* (her registration of a name) is acknowledged
+//! at 5 s, and a read that begins at 7 s still shows her. That read is stale, and its *age* is 2 s.
+//! A read that overlaps the deletion may show either state.
 //!
 //! Some systems guarantee that no read is stale. For other systems, stale reads are only counted.
 

@@ -6,9 +6,9 @@
 //! when the node learns of its expiry, or when the timer's process has been *silent* (dead or cut
 //! off) for the TTL plus one second.
 //!
-//! For example, node 1 gets the last keep-alive at 10 s, with a TTL of 5 s. Its timer expires at 15
-//! s, and node 2 learns of that soon after. If node 1 is killed at 12 s instead, node 2 never hears
-//! of the expiry, and counts the timer until 18 s.
+//! For example, node 1 gets the last keep-alive at 10 s, with a TTL of 5 s. Its timer expires
+//! at about 15 s, and node 2 learns of that soon after. If node 1 is killed at 12 s instead, node 2
+//! never hears of the expiry, and counts the timer until 18 s.
 
 use quorate_api::NodeId;
 
