@@ -14,6 +14,9 @@
 //! C                [---]   read 3      After C: nothing survives, so C is the violation.
 //! ```
 //!
+//! The search works with *classes* of interchangeable calls (see [`super::history`]), and with sets
+//! of pending calls in which each call is one bit, its *slot* (see [`super::pending`]).
+//!
 //! The size of the frontier depends on how many calls overlap, not on the length of the history.
 //!
 //! Two more kinds of calls can extend a configuration. An *open* call never returned, and can be
@@ -24,8 +27,9 @@ use std::collections::{HashMap, VecDeque};
 
 use super::budget::{CACHE_BYTES_MAX, OUT_OF_MEMORY, SearchOutcome, StepCounter, StopReason};
 use super::cached_spec::{CachedSpec, StateId};
-use super::history::{CallId, ClassId, NO_CALL, ObjectHistory};
+use super::history::{CallId, ClassId, ObjectHistory};
 use super::open_sets::{EMPTY, MinimalSets, OpenPosition, OpenSet, OpenSets};
+use super::pending::{PendingCalls, SlotSet, slots_in};
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
@@ -35,16 +39,11 @@ const CONFIGURATIONS_MAX: usize = 6_000_000;
 /// a list creates longer and longer states, whose cost would otherwise be quadratic in the steps.
 const GHOST_BYTES_PER_STEP: usize = 64;
 
-/// A set of pending calls. Each pending call occupies a *slot*, which is one bit of the set.
-type SlotSet = u128;
-const SLOT_COUNT: usize = SlotSet::BITS as usize;
-
 /// A breadth-first search, which can be run once.
 ///
 /// Invariants:
-/// - A slot is in `pending` if and only if it holds a call, and `pending_reads` is a subset.
-/// - Configurations and twins refer only to pending slots. Slots are reused, so a stale reference
-///   would be mistaken for a later call.
+/// - Configurations refer only to the slots of pending calls. Slots are reused, so a stale
+///   reference would be mistaken for a later call.
 /// - Only configurations that have not taken the returning call are extended. Any calls after the
 ///   returning call can still be taken at a later return.
 pub(super) struct Frontier<'p, 'a, S: Spec> {
@@ -57,10 +56,12 @@ pub(super) struct Frontier<'p, 'a, S: Spec> {
     /// The number of steps that the search took, if it ended at an unexplained return.
     steps_until_failure: Option<u64>,
 
-    // The calls that have been invoked so far, and have not returned.
-    slots: [Slot; SLOT_COUNT],
-    pending: SlotSet,
-    pending_reads: SlotSet,
+    // The calls that can be taken: those that have been invoked, and have not returned.
+    /// The first call that has not been invoked yet.
+    next_call: CallId,
+    /// The position of the first open call that has not been invoked yet.
+    next_open: OpenPosition,
+    pending: PendingCalls,
     open_classes: Vec<OpenClass>,
     /// The index of each class in `open_classes`.
     open_class_indexes: HashMap<ClassId, usize, FastHash>,
@@ -94,16 +95,6 @@ struct Key {
     state: StateId,
 }
 
-/// A pending call that will return.
-#[derive(Clone, Copy)]
-struct Slot {
-    /// The call, or [`NO_CALL`] if the slot is free.
-    call: CallId,
-    class: ClassId,
-    /// The slot of an interchangeable call that must be taken first (see [`super::history`]).
-    twin: Option<u8>,
-}
-
 /// The open calls of one class. They are interchangeable, so they are taken in the order of their
 /// invocations.
 struct OpenClass {
@@ -111,7 +102,8 @@ struct OpenClass {
     positions: Vec<OpenPosition>,
 }
 
-/// The end of the queue at which a configuration is added.
+/// The end of the queue at which a configuration is added. Those that have just taken an open call
+/// go to the back, because one with fewer open calls often makes them redundant meanwhile.
 #[derive(Clone, Copy)]
 enum QueueEnd {
     Front,
@@ -149,9 +141,9 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             ghosts,
             configurations,
             steps_until_failure: None,
-            slots: [Slot { call: NO_CALL, class: 0, twin: None }; SLOT_COUNT],
-            pending: 0,
-            pending_reads: 0,
+            next_call: 0,
+            next_open: 0,
+            pending: PendingCalls::new(),
             open_classes: Vec::new(),
             open_class_indexes: HashMap::default(),
             returning: 0,
@@ -165,25 +157,15 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
     /// Searches until there is a verdict, or until the search exceeds one of its limits.
     pub fn run(&mut self, counter: &mut StepCounter) -> SearchOutcome {
         debug_assert_eq!(self.returning, 0, "the search has run before");
-        let mut next_call: CallId = 0;
-        let mut next_open: OpenPosition = 0;
 
         for &returning in &self.history.returns {
             // Any call that has been invoked by now can take effect before this return.
             let now = self.history.call(returning).complete;
-            while let Some(call) = self.history.calls.get(next_call as usize)
-                && call.invoke <= now
-            {
-                if call.is_open() {
-                    self.admit_open(next_call, next_open);
-                    next_open += 1;
-                } else if let Err(reason) = self.admit_pending(next_call) {
-                    return SearchOutcome::Stopped(reason);
-                }
-                next_call += 1;
+            if let Err(reason) = self.admit_calls_until(now) {
+                return SearchOutcome::Stopped(reason);
             }
 
-            let slot = self.slot_of(returning).expect("a returning call is pending");
+            let slot = self.pending.slot_of(returning).expect("a returning call is pending");
             if let Err(reason) = self.advance_past_return(slot, counter) {
                 return SearchOutcome::Stopped(reason);
             }
@@ -191,10 +173,10 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
                 self.steps_until_failure = Some(counter.steps);
                 return SearchOutcome::Unexplained(returning);
             }
-            self.release(slot);
+            self.pending.release(slot);
         }
 
-        debug_assert_eq!(self.pending, 0, "calls are pending after the last return");
+        debug_assert_eq!(self.pending.all(), 0, "calls are pending after the last return");
         SearchOutcome::Explained
     }
 
@@ -202,6 +184,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
     pub fn failure(&self) -> Option<Failure<S::State>> {
         let steps = self.steps_until_failure?;
 
+        // Nothing has survived the last return, so `reached` has every state that was possible.
         let mut ids = Vec::new();
         self.reached.for_each(|key, _| ids.push(key.state));
         ids.sort_unstable();
@@ -212,23 +195,19 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         Some(Failure { steps, states_before, all_states: states.to_vec() })
     }
 
-    /// Puts a call that will return into the lowest free slot.
-    fn admit_pending(&mut self, id: CallId) -> Result<(), StopReason> {
-        let slot = self.pending.trailing_ones() as usize;
-        if slot == SLOT_COUNT {
-            return Err("more than 128 operations overlap");
-        }
-        debug_assert_eq!(self.slots[slot].call, NO_CALL, "slot {slot} is in use but not pending");
-
-        let call = self.history.call(id);
-        let twin = match call.twin {
-            NO_CALL => None,
-            twin => self.slot_of(twin),
-        };
-        self.slots[slot] = Slot { call: id, class: call.class, twin };
-        self.pending |= 1 << slot;
-        if call.is_read {
-            self.pending_reads |= 1 << slot;
+    /// Makes the calls that have been invoked by `now` available to be taken.
+    fn admit_calls_until(&mut self, now: u64) -> Result<(), StopReason> {
+        let history = self.history;
+        while let Some(call) = history.calls.get(self.next_call as usize)
+            && call.invoke <= now
+        {
+            if call.is_open() {
+                self.admit_open(self.next_call, self.next_open);
+                self.next_open += 1;
+            } else {
+                self.pending.admit(self.next_call, call)?;
+            }
+            self.next_call += 1;
         }
         Ok(())
     }
@@ -244,26 +223,6 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         self.open_classes[index].positions.push(position);
     }
 
-    fn slot_of(&self, call: CallId) -> Option<u8> {
-        let slot = self.slots.iter().position(|slot| slot.call == call)?;
-        Some(slot as u8)
-    }
-
-    /// Frees the slot of a call that has returned.
-    fn release(&mut self, slot: u8) {
-        debug_assert!(contains(self.pending, slot), "slot {slot} is released twice");
-        self.pending &= !(1 << slot);
-        self.pending_reads &= !(1 << slot);
-        self.slots[slot as usize].call = NO_CALL;
-
-        // Every configuration has taken the call by now, so no other call has to wait for it.
-        for other in slots_in(self.pending) {
-            if self.slots[other].twin == Some(slot) {
-                self.slots[other].twin = None;
-            }
-        }
-    }
-
     /// Replaces the frontier by the configurations that survive the return of the call in `slot`.
     fn advance_past_return(
         &mut self,
@@ -276,6 +235,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         self.fitting_reads.clear();
         self.queue.clear();
 
+        // Configurations that have taken the call earlier survive. All others must be extended.
         for configuration in std::mem::take(&mut self.configurations) {
             self.reach(configuration, QueueEnd::Front);
         }
@@ -312,16 +272,13 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         let taken = from.key.taken;
         debug_assert_eq!(taken & self.returning, 0, "a survivor is extended");
 
-        for slot in slots_in(self.pending & !self.pending_reads & !taken) {
+        for slot in slots_in(self.pending.writes() & !taken) {
             counter.steps += 1;
-            let Slot { class, twin, .. } = self.slots[slot];
-            if let Some(twin) = twin {
-                debug_assert!(contains(self.pending, twin), "the twin of slot {slot} has returned");
-                if !contains(taken, twin) {
-                    continue;
-                }
+            if self.pending.waits_for_twin(slot, taken) {
+                continue;
             }
 
+            let class = self.pending.class(slot);
             let key = Key { taken: taken | (1 << slot), ..from.key };
             self.apply(Configuration { key, ..from }, class, QueueEnd::Front);
         }
@@ -355,8 +312,6 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             if let Some(position) = untaken
                 && self.spec.fits(from.key.state, class)
             {
-                // Configurations with fewer open calls go first, because they often make this
-                // one redundant.
                 let open = self.open_sets.with(from.open, position);
                 self.apply(Configuration { open, ..from }, class, QueueEnd::Back);
             }
@@ -381,7 +336,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
 
         // A read leaves the state unchanged, so taking it early never rules out a valid order.
         key.taken |= self.reads_that_fit(key.state);
-        debug_assert_eq!(key.taken & !self.pending, 0, "a taken call is not pending");
+        debug_assert_eq!(key.taken & !self.pending.all(), 0, "a taken call is not pending");
 
         // A survivor forgets the returning call, whose slot is about to be reused.
         if key.taken & self.returning != 0 {
@@ -401,7 +356,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
 
     /// Returns the pending reads that can have returned their result in `state`.
     fn reads_that_fit(&mut self, state: StateId) -> SlotSet {
-        if self.pending_reads == 0 {
+        if self.pending.reads() == 0 {
             return 0;
         }
         if let Some(&cached) = self.fitting_reads.get(&state) {
@@ -409,29 +364,12 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
         }
 
         let mut fitting = 0;
-        for slot in slots_in(self.pending_reads) {
-            if self.spec.fits(state, self.slots[slot].class) {
+        for slot in slots_in(self.pending.reads()) {
+            if self.spec.fits(state, self.pending.class(slot)) {
                 fitting |= 1 << slot;
             }
         }
         self.fitting_reads.insert(state, fitting);
         fitting
     }
-}
-
-fn contains(set: SlotSet, slot: u8) -> bool {
-    set & (1 << slot) != 0
-}
-
-/// Iterates over the slots of a set in ascending order.
-fn slots_in(mut set: SlotSet) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        if set == 0 {
-            return None;
-        }
-        let lowest = set.trailing_zeros() as usize;
-        // Subtracting 1 flips the lowest set bit and the zeros below it, so this clears that bit.
-        set &= set - 1;
-        Some(lowest)
-    })
 }

@@ -18,6 +18,7 @@
 //! - `budget`: limits the search
 //! - `dfs`: the engine that is fast when a history is linearizable
 //! - `frontier`: the engine that is fast when it is not
+//! - `pending`: the calls that the frontier search can take next
 //! - `open_sets`: the data structures with which the engines memoise visited configurations
 //! - `minimise`: reduces a violation to a few calls
 
@@ -28,6 +29,7 @@ mod frontier;
 mod history;
 mod minimise;
 mod open_sets;
+mod pending;
 mod race;
 
 use std::collections::BTreeMap;
