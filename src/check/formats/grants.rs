@@ -240,6 +240,7 @@ impl<'a> Grants<'a> {
             (NameOp::Unregister { token }, NameRet::EndedNow) => {
                 Some((self.deletion(token.as_ref()), RegisterRet::Done))
             }
+
             (
                 NameOp::Unregister { token: Some(token) },
                 NameRet::EndedBefore | NameRet::NeverIssued,
@@ -251,6 +252,7 @@ impl<'a> Grants<'a> {
                 }
                 Some((RegisterOp::Cas(self.number(grant), NOBODY), RegisterRet::Mismatch))
             }
+
             (NameOp::Unregister { token: None }, NameRet::EndedBefore) | (_, NameRet::Nobody) => {
                 Some((RegisterOp::Read, RegisterRet::Read(NOBODY)))
             }

@@ -22,7 +22,7 @@ use crate::hash::FastHash;
 use crate::search::{Budget, CheckResult, check_keys};
 use crate::spec::Spec;
 
-/// The [`Spec::class`] of all registrations without a result whose owner no result ever shows.
+/// The [`Spec::class`] of all registrations without a result whose owner is not in `seen`.
 const UNSEEN_REGISTRATION: u32 = 0;
 
 /// A call on one of several names.
@@ -83,7 +83,8 @@ pub fn check_names(calls: &[NameCall], budget: &Budget) -> CheckResult {
 #[derive(Clone, Debug)]
 pub struct NameSpec {
     tokens: KnownTokens,
-    /// The owners that a result can tell apart from all others.
+    /// The owners that a result can tell apart from all others. All remaining owners are *unseen*,
+    /// and their registrations without a result are interchangeable.
     seen: HashSet<Arc<str>, FastHash>,
 }
 

@@ -1,31 +1,32 @@
-//! Reads line-based events: `PROCESS :TYPE :F VALUE` and an optional error, separated by tabs or
-//! spaces. `history.txt` contains only such lines. In a log, they are the messages of one logger:
+//! Reads histories with one event on each line (see [`super::columns`]). A `history.txt` has only
+//! events, while a `jepsen.log` has them among other messages.
 //!
-//! ```text
-//! INFO  jepsen.util - 0 :ok :read 1
-//! INFO [2020-01-02 03:04:05,678] jepsen worker 0 - jepsen.util 0 :ok :read 1
-//! 2024-01-02 03:04:05,678{GMT} INFO [jepsen worker 0] jepsen.print: 0 :ok :read 1
-//! ```
+//! A lost event can change the verdict, so the reader insists on three things:
 //!
-//! A lost event can change the verdict, so most of this file looks for damage. Other lines of a log
-//! are skipped only if they do not look like a part of an event. A log of a complete run must also
-//! account for every call: with a completion, or by saying that its process crashed. After its last
-//! event, a log may go on with Jepsen's *analysis*, which quotes events that must not count twice.
+//! - A line is skipped only if it does not look like a part of an event (see [`super::damage`]).
+//!   The exception is Jepsen's *analysis* after the last event, which quotes earlier events.
+//! - The log of a complete run accounts for every call: with a completion, or by saying that its
+//!   process crashed.
+//! - The last line is not truncated.
 //!
-//! A failed call had no effect and reveals nothing. Logs in the first format are an exception, as
-//! in porcupine: a `:cas` that failed without an error observed a different value. This rule
-//! applies only if the log has no error column, and no other operation fails without a reason.
+//! A failed call had no effect and reveals nothing. Logs in Jepsen's oldest format are an
+//! exception, as in porcupine: a `:cas` that failed without an error observed a different value.
+//! This rule applies only if no failure has an error, and no other operation fails without a
+//! reason.
 
 use std::collections::HashSet;
 
+use super::columns::{
+    Columns, ParsedLine, is_event, logged_message, prefix_of, split_word, without_brackets,
+};
+use super::damage::{
+    ends_with_truncated_value, event_prefix, is_beginning_of, is_end_of_event, resembles_event,
+};
 use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
-use crate::formats::edn::{Edn, EdnReader};
+use crate::formats::edn::Edn;
 
-/// The loggers that write events, and the separators between a logger and its message.
-const EVENT_LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
-const SEPARATORS: [&str; 3] = [" - ", ": ", " "];
-/// The beginning of every event in the first format above.
+/// The beginning of every event in Jepsen's oldest format.
 const OLD_LOG_PREFIX: &str = "INFO  jepsen.util - ";
 /// The logger that reports the phases of a run, and the phrases that mark those phases.
 const CORE_LOGGER: &str = "jepsen.core";
@@ -151,11 +152,13 @@ impl<'a> LineReader<'a> {
         if let Some(error) = self.error_if_events_follow.take() {
             return Err(error);
         }
+        self.last_event_line = number;
+        self.phase = Phase::Running;
+
+        // A line that lost its end also lost its newline, so the next line has two prefixes.
         if self.format == LineFormat::Log && prefix_of(line, message).matches("INFO").count() > 1 {
             return Err(line_error(number, "this event is appended to a truncated line"));
         }
-        self.last_event_line = number;
-        self.phase = Phase::Running;
 
         // The value of the nemesis is not parsed, and may continue on the next line.
         if is_nemesis(columns.process) {
@@ -165,7 +168,7 @@ impl<'a> LineReader<'a> {
 
         let parsed = columns.parse(number).map_err(|problem| line_error(number, &problem))?;
         self.is_in_error_message = parsed.has_error;
-        if !line.starts_with(OLD_LOG_PREFIX) || parsed.makes_failures_ambiguous() {
+        if !line.starts_with(OLD_LOG_PREFIX) || makes_failures_ambiguous(&parsed) {
             self.failed_cas_is_mismatch = false;
         }
         Ok(Some(parsed.event))
@@ -238,108 +241,19 @@ impl<'a> LineReader<'a> {
     }
 }
 
+/// Returns whether an event shows that a failed `:cas` in its log need not be a mismatch.
+fn makes_failures_ambiguous(ParsedLine { event, has_error }: &ParsedLine) -> bool {
+    if event.kind != Kind::Fail {
+        return false;
+    }
+
+    // Old logs have the reason of a failure in place of the value, such as `:timed-out`.
+    let has_reason = matches!(event.value, Edn::Keyword(_));
+    *has_error || (event.function != "cas" && !has_reason)
+}
+
 fn line_error(number: usize, problem: &str) -> FormatError {
     FormatError::new(number, format!("{problem}. Fix or remove this line"))
-}
-
-/// A text that begins like an event: with a process and a type.
-struct Columns<'a> {
-    process: &'a str,
-    kind: Kind,
-    /// The operation, its value, and an optional error.
-    rest: &'a str,
-}
-
-impl<'a> Columns<'a> {
-    fn of(text: &'a str) -> Option<Self> {
-        // Between tabs, the name of a process may have spaces.
-        let (process, rest) = match text.split_once('\t') {
-            Some((first, rest)) if !first.contains(" :") => (first, rest),
-            Some(_) | None => split_word(text),
-        };
-        let process = process.trim();
-        let (kind, rest) = split_word(rest);
-        let kind = parse_kind(kind)?;
-
-        // A line of an EDN map, such as `{:type :ok`, is not an event.
-        if process.is_empty() || process.ends_with(":type") {
-            return None;
-        }
-        Some(Self { process, kind, rest })
-    }
-
-    /// Parses the rest of the event, or describes the problem with it.
-    fn parse(self, line: usize) -> Result<ParsedLine<'a>, String> {
-        let Self { process, kind, rest } = self;
-        let mut reader = EdnReader::new(rest);
-        let Ok(Some((_, Edn::Keyword(function)))) = reader.next_element() else {
-            return Err("expected an operation such as :read after the type".to_owned());
-        };
-        let Some((_, value)) = reader.next_element().map_err(|error| error.message)? else {
-            return Err("the value is missing".to_owned());
-        };
-
-        // The remainder is an error message. After `:invoke` or `:ok` it needs a column of its own,
-        // because it could otherwise be a part of the value.
-        let error = reader.rest().trim_end();
-        let has_error = !error.is_empty();
-        if matches!(kind, Kind::Invoke | Kind::Ok) && has_error && !error.starts_with('\t') {
-            return Err("more than one value follows the operation".to_owned());
-        }
-        if error.contains("\t:invoke\t") || error.contains("\t:ok\t") {
-            return Err("two events are on one line".to_owned());
-        }
-
-        let event =
-            LogEvent { line, process: process.to_owned(), kind, function, key: None, value };
-        Ok(ParsedLine { event, has_error })
-    }
-}
-
-struct ParsedLine<'a> {
-    event: LogEvent<'a>,
-    /// True if an error message follows the value.
-    has_error: bool,
-}
-
-impl ParsedLine<'_> {
-    /// Returns whether this event shows that a failed `:cas` in its log need not be a mismatch.
-    fn makes_failures_ambiguous(&self) -> bool {
-        if self.event.kind != Kind::Fail {
-            return false;
-        }
-        // Old logs have the reason of a failure in place of the value, such as `:timed-out`.
-        let has_reason = matches!(self.event.value, Edn::Keyword(_));
-        self.has_error || (self.event.function != "cas" && !has_reason)
-    }
-}
-
-fn is_event(text: &str) -> bool {
-    Columns::of(text).is_some()
-}
-
-/// Returns the message of a log line, if it is from a logger that writes events.
-fn logged_message(line: &str) -> Option<&str> {
-    let (_, after) = EVENT_LOGGERS.iter().find_map(|logger| line.split_once(logger))?;
-    let message = SEPARATORS.iter().find_map(|separator| after.strip_prefix(separator))?;
-
-    // Some versions put the time first, as in `[ 123 ] `.
-    if let Some(timed) = message.strip_prefix("[ ")
-        && let Some((_, rest)) = timed.split_once(" ] ")
-    {
-        return Some(rest);
-    }
-    Some(message)
-}
-
-/// Returns the part of a log line before its message.
-fn prefix_of<'a>(line: &'a str, message: &str) -> &'a str {
-    &line[..line.len() - message.len()]
-}
-
-/// Returns the inside of `[0 :ok :read 1]`, as old examples of Knossos write an event.
-fn without_brackets(line: &str) -> &str {
-    line.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(line)
 }
 
 /// Returns the process of a line such as `Process 4 crashed`.
@@ -350,96 +264,6 @@ fn crashed_process(line: &str) -> Option<&str> {
     if has_crashed { Some(process) } else { None }
 }
 
-/// Returns the text before the first event of a client. Its digits are removed, because the
-/// prefixes of a log's events differ only in their digits.
-fn event_prefix(text: &str) -> String {
-    for line in text.lines() {
-        if let Some(message) = logged_message(line)
-            && let Some(columns) = Columns::of(message)
-            && !is_nemesis(columns.process)
-        {
-            return without_digits(prefix_of(line, message)).collect();
-        }
-    }
-    String::new()
-}
-
-/// Returns whether a line is truncated within the prefix of an event.
-fn is_beginning_of(prefix: &str, line: &str) -> bool {
-    let is_only_digits = without_digits(line).next().is_none();
-    let mut expected = prefix.chars();
-    !is_only_digits && without_digits(line).all(|char| expected.next() == Some(char))
-}
-
-/// Returns whether a line may be an event whose beginning is lost or damaged.
-fn is_end_of_event(line: &str) -> bool {
-    const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
-    if line.contains("\t:") {
-        return true;
-    }
-
-    // The line may begin within the type, as in `voke :read nil`.
-    let words: Vec<&str> = line.split_whitespace().collect();
-    if let [first, function, ..] = words[..]
-        && function.starts_with(':')
-        && TYPES.iter().any(|kind| kind.ends_with(first))
-    {
-        return true;
-    }
-
-    // A process, a type and an operation may follow any other text.
-    words
-        .windows(3)
-        .any(|run| is_number(run[0]) && TYPES.contains(&run[1]) && run[2].starts_with(':'))
-}
-
-/// Returns whether a message that does not parse as an event may be a damaged one.
-fn resembles_event(message: &str) -> bool {
-    let (first, rest) = split_word(message);
-    is_number(first)
-        || message.contains("\t:")
-        || parse_kind(first).is_some()
-        || rest.trim_start().starts_with(":invoke")
-}
-
-/// Returns whether the last word of a line is a proper prefix of a value in the `earlier` lines.
-/// For example, `1` may have been `12`.
-fn ends_with_truncated_value(line: &str, earlier: &str) -> bool {
-    let last_word = line.rsplit(char::is_whitespace).next().unwrap_or_default();
-    if last_word.is_empty() {
-        return false;
-    }
-
-    for other in earlier.lines() {
-        let Some(columns) = Columns::of(logged_message(other).unwrap_or(other)) else { continue };
-        let (_function, value) = split_word(columns.rest);
-        let mut words = value.split([' ', '\t', '[', ']']);
-        if words.any(|word| word.len() > last_word.len() && word.starts_with(last_word)) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns the first word of a text, and the rest.
-fn split_word(text: &str) -> (&str, &str) {
-    let text = text.trim_start();
-    text.split_once(char::is_whitespace).unwrap_or((text, ""))
-}
-
-/// Parses a type with its colon, such as `:ok`.
-fn parse_kind(word: &str) -> Option<Kind> {
-    Kind::parse(word.strip_prefix(':')?)
-}
-
-fn is_number(word: &str) -> bool {
-    word.parse::<u64>().is_ok()
-}
-
 fn contains_any(line: &str, phrases: &[&str]) -> bool {
     phrases.iter().any(|phrase| line.contains(phrase))
-}
-
-fn without_digits(text: &str) -> impl Iterator<Item = char> {
-    text.chars().filter(|char| !char.is_ascii_digit())
 }

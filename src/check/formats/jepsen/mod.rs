@@ -5,7 +5,7 @@
 //! *nemesis* is the process that injects faults. In reading order:
 //!
 //! - [`maps`]: parses events that are EDN maps (`history.edn`)
-//! - [`lines`]: parses events that are columns (`history.txt`, `jepsen.log`)
+//! - [`lines`], [`columns`], [`damage`]: parse events that are lines (`history.txt`, `jepsen.log`)
 //! - this file pairs each invocation with its completion
 //! - [`inference`]: infers the model, and whether the values contain keys
 //! - [`objects`], [`operations`]: convert the calls to the operations of that model
@@ -17,6 +17,8 @@
 
 mod checking;
 mod citations;
+mod columns;
+mod damage;
 mod inference;
 mod initial_values;
 mod lines;
