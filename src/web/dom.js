@@ -1,8 +1,11 @@
-// Finds, creates and updates elements, for both pages.
+// Finds, creates and updates elements, for the server's live page and the referee's page.
 
 export const byId = (id) => document.getElementById(id);
 
-/** Creates an element. Children are elements or text, never markup: anybody can choose a name. */
+/**
+ * Creates an element, and skips attributes and children that are null or undefined. A string is
+ * always text and never markup, because anybody can choose the names that the pages show.
+ */
 export function html(tag, attributes, ...children) {
   const element = document.createElement(tag);
   for (const [key, value] of Object.entries(attributes || {})) {
