@@ -1,4 +1,8 @@
 //! Chooses the violation that is quickest to understand, and lists its requests.
+//!
+//! A violated guarantee often has many violations, and the report shows only one of them. The
+//! *culprit* of a violation is the request whose response cannot be right. A violation has no
+//! culprit if no single response is wrong, for example if only a server's view shows it.
 
 use std::collections::BTreeSet;
 
@@ -42,20 +46,74 @@ pub struct CitedRequest {
     pub is_culprit: bool,
 }
 
+/// The effort of understanding a violation. Fields are compared in order, and `false` is easier.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Difficulty {
+    lacks_culprit: bool,
+    lacks_requests: bool,
+    requests: usize,
+    /// Groups lose a tie, because their member lists are long.
+    is_about_group: bool,
+}
+
+impl Difficulty {
+    fn of(timeline: &Timeline, violation: &Violation) -> Self {
+        let calls = distinct_calls(violation);
+        let mut keys = calls.iter().map(|call| timeline.ops[*call].key());
+        Self {
+            lacks_culprit: violation.culprit.is_none(),
+            lacks_requests: calls.is_empty(),
+            requests: calls.len(),
+            is_about_group: keys.any(|key| matches!(key, ObjectKey::Group(_))),
+        }
+    }
+}
+
 impl ShortestCounterexample {
-    /// Chooses the violation with the fewest requests, among those that a client saw if there are
-    /// any. Groups lose a tie, because their member lists are long. Then the earliest one wins.
+    /// Chooses the first violation with the lowest [`Difficulty`]. Returns `None` if there are no
+    /// violations.
     pub(super) fn among<'v>(
         timeline: &Timeline,
         violations: impl IntoIterator<Item = &'v Violation>,
     ) -> Option<Self> {
-        let shortest = violations.into_iter().min_by_key(|violation| {
-            let calls = distinct_calls(violation);
-            let is_of_group =
-                calls.iter().any(|call| matches!(timeline.ops[*call].key(), ObjectKey::Group(_)));
-            (violation.culprit.is_none(), calls.is_empty(), calls.len(), is_of_group)
-        })?;
-        Some(Self::of(timeline, shortest))
+        let easiest =
+            violations.into_iter().min_by_key(|violation| Difficulty::of(timeline, violation))?;
+        Some(Self::of(timeline, easiest))
+    }
+
+    fn of(timeline: &Timeline, violation: &Violation) -> Self {
+        let calls = distinct_calls(violation);
+        let omitted = calls.len().saturating_sub(REQUESTS_MAX);
+
+        // If there are too many requests, omit the earliest ones, but never the culprit.
+        let mut left_to_omit = omitted;
+        let mut requests = Vec::new();
+        for call in calls {
+            let is_culprit = Some(call) == violation.culprit;
+            if left_to_omit > 0 && !is_culprit {
+                left_to_omit -= 1;
+                continue;
+            }
+
+            let op = &timeline.ops[call];
+            requests.push(CitedRequest {
+                node: op.node,
+                server: op.server(),
+                from_ms: ms(op.invoked),
+                to_ms: ms(op.ended.unwrap_or(timeline.run_end())),
+                text: op.describe(),
+                is_culprit,
+            });
+        }
+
+        Self {
+            key: violation.key.clone(),
+            from_ms: ms(violation.span.from),
+            to_ms: ms(violation.span.to.min(timeline.run_end())),
+            requests,
+            omitted,
+            explanation: format!("{violation}."),
+        }
     }
 
     pub(super) fn has_culprit(&self) -> bool {
@@ -65,41 +123,15 @@ impl ShortestCounterexample {
     /// Replaces the explanation, which repeats the requests. If only a server's view shows the
     /// violation, the old explanation stays as well, because it says what the view showed.
     pub(super) fn explain(&mut self, sentence: &str) {
-        self.explanation = match self.has_culprit() {
-            true => sentence.to_owned(),
-            false => format!("{sentence} {}", self.explanation),
+        self.explanation = if self.has_culprit() {
+            sentence.to_owned()
+        } else {
+            format!("{sentence} {}", self.explanation)
         };
-    }
-
-    fn of(timeline: &Timeline, violation: &Violation) -> Self {
-        let mut calls = distinct_calls(violation);
-        let omitted = calls.len().saturating_sub(REQUESTS_MAX);
-        let others = calls.iter().copied().filter(|call| Some(*call) != violation.culprit);
-        let earliest: BTreeSet<OpIndex> = others.take(omitted).collect();
-        calls.retain(|call| !earliest.contains(call));
-
-        let cite = |call: OpIndex| {
-            let op = &timeline.ops[call];
-            CitedRequest {
-                node: op.node,
-                server: op.server(),
-                from_ms: ms(op.invoked),
-                to_ms: ms(op.ended.unwrap_or(timeline.run_end())),
-                text: op.describe(),
-                is_culprit: Some(call) == violation.culprit,
-            }
-        };
-        Self {
-            key: violation.key.clone(),
-            from_ms: ms(violation.span.from),
-            to_ms: ms(violation.span.to.min(timeline.run_end())),
-            requests: calls.into_iter().map(cite).collect(),
-            omitted,
-            explanation: format!("{violation}."),
-        }
     }
 }
 
+/// Returns the operations of a violation, each once, in order of invocation.
 fn distinct_calls(violation: &Violation) -> BTreeSet<OpIndex> {
     violation.calls.iter().copied().collect()
 }

@@ -1,9 +1,9 @@
-//! Figures that are measured on every system, but belong to no region or side, and do not
-//! affect the verdict.
+//! The page's figures for a whole run, such as stale reads and watch delays.
 //!
-//! Each figure is worded only here. The test
-//! `tests/system/referee/figures.rs` recomputes every figure from the history, and fails if it does
-//! not know one.
+//! A *figure* is a measurement with a title and an exact definition, and does not affect the
+//! verdict. [`FIGURES`] lists those that belong to no region or side, and `impact` has the others.
+//! Each figure is worded only here. The test `tests/system/referee/figures.rs` recomputes every
+//! figure from the history, and fails if it does not know one.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,6 @@ use serde::Serialize;
 
 use super::CheckedRuns;
 use super::findings::Findings;
-use crate::analysis::availability::OutcomeCount;
 use crate::analysis::latency::Quantiles;
 use crate::analysis::owners::Duplicate;
 use crate::analysis::stale::StaleReads;
@@ -24,12 +23,13 @@ const UNTIL_THE_END: &str = "until the end";
 
 struct Figure {
     title: &'static str,
-    /// Exactly what is counted.
+    /// The exact definition of what is counted.
     rule: &'static str,
     /// Returns `None` if the system or the run has nothing to measure.
     measure: fn(&Findings) -> Option<Measured>,
 }
 
+/// The value of a figure for one system.
 #[derive(Serialize)]
 pub(super) struct Measured {
     pub value: String,
@@ -37,22 +37,34 @@ pub(super) struct Measured {
     pub note: String,
 }
 
+impl Measured {
+    pub fn plain(value: impl ToString) -> Self {
+        Self::with_note(value, "")
+    }
+
+    pub fn with_note(value: impl ToString, note: impl ToString) -> Self {
+        Self { value: value.to_string(), note: note.to_string() }
+    }
+}
+
 #[derive(Serialize)]
 pub(super) struct FigureRow {
     pub title: &'static str,
     pub rule: &'static str,
-    /// In the order of the systems.
+    /// A value for each system, in the order of the runs.
     pub values: Vec<Option<Measured>>,
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.
 pub(super) fn rows(checked: &CheckedRuns) -> Vec<FigureRow> {
-    let row = |Figure { title, rule, measure }: &Figure| FigureRow {
-        title,
-        rule,
-        values: checked.findings.iter().map(measure).collect(),
-    };
-    FIGURES.iter().map(row).filter(|row| row.values.iter().any(Option::is_some)).collect()
+    let mut rows = Vec::new();
+    for Figure { title, rule, measure } in FIGURES {
+        let values: Vec<_> = checked.findings.iter().map(measure).collect();
+        if values.iter().any(Option::is_some) {
+            rows.push(FigureRow { title, rule, values });
+        }
+    }
+    rows
 }
 
 const FIGURES: &[Figure] = &[
@@ -61,11 +73,7 @@ const FIGURES: &[Figure] = &[
         rule: "Names that had two owners at the same time, according to the clients or to the \
             servers’ local state, and the longest such period. The guarantees count periods, so a \
             name can appear there more than once.",
-        measure: |found| match time_with_two_owners(found, found.duplicates.list.iter()) {
-            _ if !found.has_names() => None,
-            None => measured("none", ""),
-            Some(time) => measured(found.duplicates.names, time),
-        },
+        measure: names_with_two_owners,
     },
     Figure {
         title: "Stale reads",
@@ -79,117 +87,131 @@ const FIGURES: &[Figure] = &[
             another server’s copy lacked. Clients do not see the difference if reads are \
             linearizable, or if the stale server rejects them. Servers are sampled a few times a \
             second, so short periods are missed, and the true period can be half a second longer.",
-        measure: disagreement,
+        measure: replica_divergence,
     },
     Figure {
         title: "Conflict records",
         rule: "Distinct records that the servers had at the end. An owner that released its name \
             before the conflict was detected needs no record. The guarantees count only the losers \
             that they can check.",
-        measure: |found| match found.conflict_records? {
-            count if count.records == 0 => measured("none", ""),
-            count => measured(count.records, format!("for {}", plural(count.names, "name"))),
-        },
+        measure: conflict_records,
     },
     Figure {
         title: "Watch delay, new name",
         rule: "Time from the acknowledgement of a registration until each watcher first receives \
             it, including during faults. Zero if the event arrived first.",
-        measure: |found| quantiles(found.watch_delays.registration?, "event"),
+        measure: |found| Some(delays(found.watch_delays.registration?, "event")),
     },
     Figure {
         title: "Watch delay, lease expiry",
         rule: "Time from the earliest possible expiry of a lease until the first expiry event \
             after that, if one arrived.",
-        measure: |found| quantiles(found.watch_delays.expiry?, "lease"),
+        measure: |found| Some(delays(found.watch_delays.expiry?, "lease")),
     },
     Figure {
         title: "Stalls of the test machine",
         rule: "Periods in which the referee itself was not scheduled. The guarantees allow for \
             them, but the figures include them.",
-        measure: |found| {
-            measured(
-                found.stalls_ms.len(),
-                format!("for up to {}", duration(longest_stall(found)?)),
-            )
-        },
+        measure: stalls,
     },
 ];
 
-pub(super) fn measured(value: impl ToString, note: impl ToString) -> Option<Measured> {
-    Some(Measured { value: value.to_string(), note: note.to_string() })
-}
-
-/// Summarises the requests of an outage, as in "535 rejected, 16 unknown".
-pub(super) fn failures(count: OutcomeCount) -> String {
-    let kinds = [
-        (count.responded, "slow"),
-        (count.rejected, "rejected"),
-        (count.unknown, "unknown"),
-        (count.no_response, "no response"),
-    ];
-    kinds
-        .iter()
-        .filter(|(n, _)| *n > 0)
-        .map(|(n, words)| format!("{n} {words}"))
-        .collect::<Vec<_>>()
-        .join(", ")
+fn names_with_two_owners(found: &Findings) -> Option<Measured> {
+    if !found.has_names() {
+        return None;
+    }
+    match time_with_two_owners(found, found.duplicates.list.iter()) {
+        Some(time) => Some(Measured::with_note(found.duplicates.names, time)),
+        None => Some(Measured::plain("none")),
+    }
 }
 
 fn stale_reads(found: &Findings) -> Option<Measured> {
     let StaleReads { reads, stale, age_max_ms, .. } = found.stale_reads;
+    if reads == 0 {
+        return None;
+    }
     let age = if stale > 0 { format!("up to {} old", duration(age_max_ms)) } else { String::new() };
-    if reads > 0 { measured(format!("{stale} of {reads}"), age) } else { None }
+    Some(Measured::with_note(format!("{stale} of {reads}"), age))
 }
 
-fn disagreement(found: &Findings) -> Option<Measured> {
-    found.member_disagreements.as_ref()?;
-    let Some(time) = time_of_disagreement(found) else { return measured("none seen", "") };
+fn replica_divergence(found: &Findings) -> Option<Measured> {
+    let periods = found.member_disagreements.as_ref()?;
+    let Some(longest_ms) = longest(periods.iter().map(|period| period.to_ms - period.from_ms))
+    else {
+        return Some(Measured::plain("none seen"));
+    };
+
+    let is_lasting =
+        periods.iter().any(|period| lasts_until_the_end(found, &period.group, period.to_ms));
+    let time = if is_lasting {
+        UNTIL_THE_END.to_owned()
+    } else {
+        format!("up to {}", duration(longest_ms))
+    };
     let note = if found.serves_no_old_list() { "never visible to clients" } else { "" };
-    measured(time.trim_start_matches("for "), note)
+    Some(Measured::with_note(time, note))
 }
 
-fn quantiles(Quantiles { count, p50_ms, p99_ms, .. }: Quantiles, noun: &str) -> Option<Measured> {
+fn conflict_records(found: &Findings) -> Option<Measured> {
+    let count = found.conflict_records?;
+    if count.records == 0 {
+        return Some(Measured::plain("none"));
+    }
+    Some(Measured::with_note(count.records, format!("for {}", plural(count.names, "name"))))
+}
+
+/// Describes a distribution of delays. `noun` names the thing that each sample was measured on.
+fn delays(quantiles: Quantiles, noun: &str) -> Measured {
+    let Quantiles { count, p50_ms, p99_ms, .. } = quantiles;
     let note = format!("99th percentile {}, of {}", duration(p99_ms), plural(count, noun));
-    measured(format!("median {}", duration(p50_ms)), note)
+    Measured::with_note(format!("median {}", duration(p50_ms)), note)
 }
 
-pub(super) fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
-    times.max_by(f64::total_cmp)
+fn stalls(found: &Findings) -> Option<Measured> {
+    let note = format!("for up to {}", duration(longest_stall(found)?));
+    Some(Measured::with_note(found.stalls_ms.len(), note))
 }
 
-/// Returns whether a name or group was still inconsistent when the run ended.
-fn lasts_until_the_end(found: &Findings, key: &str, to_ms: f64) -> bool {
-    let differs = found.convergence.differing_at_end.iter().any(|other| other == key);
-    let slack = if differs { LAST_VIEWS_MS } else { 0.0 };
-    found.convergence.divergence.last().is_some_and(|last| to_ms + slack >= last.at_ms)
-}
-
-/// Says how long names had two owners: "for up to 3.7 s", "until the end".
+/// Says how long names had two owners, as in "for up to 3.7 s" or "until the end". Returns `None`
+/// if there are no periods.
 pub(super) fn time_with_two_owners<'a>(
     found: &Findings,
     periods: impl Iterator<Item = &'a Duplicate> + Clone,
 ) -> Option<String> {
-    let names = BTreeSet::from_iter(periods.clone().map(|period| &period.name)).len();
-    let longest = longest(periods.clone().map(|period| period.to_ms - period.from_ms))?;
-    let lasting = periods.filter(|period| lasts_until_the_end(found, &period.name, period.to_ms));
-    Some(match lasting.map(|period| &period.name).collect::<BTreeSet<_>>().len() {
-        0 => format!("for up to {}", duration(longest)),
-        all if all == names => UNTIL_THE_END.to_owned(),
-        some => format!("({some} of them {UNTIL_THE_END})"),
-    })
+    let longest_ms = longest(periods.clone().map(|period| period.to_ms - period.from_ms))?;
+
+    let mut names = BTreeSet::new();
+    let mut lasting_names = BTreeSet::new();
+    for period in periods {
+        names.insert(&period.name);
+        if lasts_until_the_end(found, &period.name, period.to_ms) {
+            lasting_names.insert(&period.name);
+        }
+    }
+
+    if lasting_names.is_empty() {
+        Some(format!("for up to {}", duration(longest_ms)))
+    } else if lasting_names == names {
+        Some(UNTIL_THE_END.to_owned())
+    } else {
+        Some(format!("({} of them {UNTIL_THE_END})", lasting_names.len()))
+    }
 }
 
-/// Describes how long servers disagreed about members, in the same format.
-fn time_of_disagreement(found: &Findings) -> Option<String> {
-    let periods = found.member_disagreements.as_ref()?;
-    let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;
-    Some(
-        match periods.iter().any(|period| lasts_until_the_end(found, &period.group, period.to_ms)) {
-            true => UNTIL_THE_END.to_owned(),
-            false => format!("for up to {}", duration(longest)),
-        },
-    )
+/// Returns whether a name or group was still inconsistent when the run ended. `to_ms` is the last
+/// time at which it was seen to be.
+fn lasts_until_the_end(found: &Findings, key: &str, to_ms: f64) -> bool {
+    let Some(last_observation) = found.convergence.divergence.last() else {
+        return false;
+    };
+    let differs_at_end = found.convergence.differing_at_end.iter().any(|other| other == key);
+    let slack_ms = if differs_at_end { LAST_VIEWS_MS } else { 0.0 };
+    to_ms + slack_ms >= last_observation.at_ms
+}
+
+pub(super) fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
+    times.max_by(f64::total_cmp)
 }
 
 pub(super) fn longest_stall(found: &Findings) -> Option<f64> {

@@ -1,4 +1,8 @@
-//! The results of one run: the verdict on each guarantee, and the figures.
+//! The results of one run: the verdict on each guarantee, and the measurements behind the figures.
+//!
+//! [`analyse`] runs all checks and analyses on a run's history, and collects their results in
+//! [`Findings`]. The findings are also serialized into `report.json`, so scripts depend on the
+//! names of their fields. All times are in milliseconds since the run began.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +16,7 @@ use crate::analysis::connectivity::Connectivity;
 use crate::analysis::convergence::{self, Convergence};
 use crate::analysis::coverage;
 use crate::analysis::delays::{self, WatchDelays};
-use crate::analysis::faults::ms;
+use crate::analysis::faults::{RecordedFault, ms};
 use crate::analysis::impact::{self, LockImpact, LostWrites, PlaceImpact};
 use crate::analysis::interrupted::{self, InterruptedRegistration};
 use crate::analysis::member_lists::{self, MemberDisagreement};
@@ -24,6 +28,7 @@ use crate::shared::faults::actions::ActionName;
 use crate::shared::finished::FinishedRun;
 use crate::shared::history::FaultState;
 
+/// Everything that the referee found out about one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
     pub system: String,
@@ -51,6 +56,7 @@ pub struct Findings {
     pub faults: Vec<FaultFound>,
     /// The start and end of each stall of the machine.
     pub stalls_ms: Vec<(f64, f64)>,
+    /// The periods in which a name had two owners.
     pub duplicates: Duplicates,
     pub stale_reads: StaleReads,
     pub conflicts: ConflictFindings,
@@ -63,9 +69,11 @@ pub struct Findings {
     #[serde(skip)]
     pub is_broadcast: bool,
     pub watch_delays: WatchDelays,
+    /// The registrations that a partition interrupted.
     pub interrupted: Vec<InterruptedRegistration>,
 }
 
+/// A fault as the history recorded it, which can differ from what the schedule intended.
 #[derive(Clone, Debug, Serialize)]
 pub struct FaultFound {
     pub id: u64,
@@ -79,6 +87,7 @@ pub struct FaultFound {
     /// The time until the referee began to undo the fault, or else until the end of the run. An
     /// orderly restart lasts until its servers are ready.
     pub length_ms: f64,
+    /// The links that were cut, each in one direction.
     #[serde(rename = "cut")]
     pub partition: Vec<(NodeId, NodeId)>,
     /// The groups of nodes that the partition separates, the smallest first. Empty if the nodes
@@ -100,6 +109,41 @@ pub struct RecordCount {
     pub names: usize,
 }
 
+/// Checks every guarantee of a run, and computes its figures.
+pub fn analyse(run: &FinishedRun) -> Findings {
+    let timeline = Timeline::of(run);
+    let guarantees = guarantees::check_all(&timeline);
+    let doubts = coverage::doubts(&timeline);
+    let applications = ApplicationLog::of(&timeline);
+    let faults = timeline.faults.all.iter().map(|fault| FaultFound::of(&timeline, fault));
+    let stalls_ms = timeline.stalls.all().iter().map(|stall| (ms(stall.from), ms(stall.to)));
+
+    Findings {
+        system: run.header.system.clone(),
+        decides: run.decides,
+        verdict: overall_verdict(&guarantees, &doubts),
+        problems: diagnosis::problems(&timeline, &guarantees),
+        guarantees,
+        doubts,
+        impact: impact::find(&timeline, applications.as_ref()),
+        lock: applications.as_ref().map(|log| LockImpact::of(&timeline, log)),
+        first_leader: first_leader(&timeline),
+        ttl_ms: applications.map(|log| log.ttl_ms),
+        operations: timeline.ops.len(),
+        faults: faults.collect(),
+        stalls_ms: stalls_ms.collect(),
+        duplicates: owners::find_duplicates(&timeline),
+        stale_reads: stale::find(&timeline),
+        conflicts: conflicts::find(&timeline),
+        convergence: convergence::find(&timeline),
+        member_disagreements: member_disagreements(&timeline),
+        conflict_records: count_conflict_records(&timeline),
+        is_broadcast: run.is_broadcast(),
+        watch_delays: delays::find(&timeline),
+        interrupted: interrupted::find(&timeline),
+    }
+}
+
 impl Findings {
     /// Returns the guarantee with this id, or `None` if it does not apply to the system.
     pub fn guarantee(&self, id: GuaranteeId) -> Option<&CheckedGuarantee> {
@@ -116,7 +160,7 @@ impl Findings {
         self.claims(GuaranteeId::LinearizableWrites) && !self.claims(GuaranteeId::FreshReads)
     }
 
-    /// Returns the lost writes of all places together.
+    /// Returns the lost writes of all regions or sides together.
     pub fn lost_writes(&self) -> Option<LostWrites> {
         self.impact.iter().filter_map(|place| place.lost_writes).reduce(|sum, more| LostWrites {
             count: sum.count + more.count,
@@ -134,6 +178,7 @@ impl Findings {
         self.faults.iter().filter(|fault| fault.state == FaultState::Installed)
     }
 
+    /// Returns whether the system has names, as opposed to only groups or registers.
     pub fn has_names(&self) -> bool {
         self.guarantee(GuaranteeId::OneOwner).is_some()
     }
@@ -146,78 +191,64 @@ impl Findings {
     }
 }
 
-fn has_member_lists(timeline: &Timeline) -> bool {
-    timeline.run.capabilities.groups
-        && timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node)
-}
-
-fn count_records(timeline: &Timeline) -> Option<RecordCount> {
-    let all = || timeline.reports.iter().flat_map(|report| report.records);
-    (!timeline.reports.is_empty()).then(|| RecordCount {
-        records: all().map(|record| &record.id).collect::<BTreeSet<_>>().len(),
-        names: all().map(|record| &record.name).collect::<BTreeSet<_>>().len(),
-    })
-}
-
-/// Checks every guarantee of a run, and computes its figures.
-pub fn analyse(run: &FinishedRun) -> Findings {
-    let timeline = Timeline::of(run);
-    let guarantees = guarantees::check_all(&timeline);
-    let doubts = coverage::doubts(&timeline);
-    let worst = guarantees
-        .iter()
-        .filter(|guarantee| guarantee.counts())
-        .map(|guarantee| guarantee.verdict)
-        .max();
-    let at_best = if doubts.is_empty() { Verdict::Holds } else { Verdict::Unknown };
-    let faults = timeline.faults.all.iter().map(|fault| FaultFound {
-        id: fault.id,
-        kind: fault.kind.clone(),
-        action: fault.action,
-        state: fault.state,
-        detail: fault.details(),
-        from_ms: ms(fault.begin.from),
-        to_ms: fault.end.map(|end| ms(end.to)),
-        length_ms: ms(fault.length(timeline.run_end())),
-        partition: fault.partition.clone(),
-        sides: Connectivity::under(&timeline, fault).sides(),
-        is_one_way: fault
-            .partition
-            .iter()
-            .any(|(from, to)| !fault.partition.contains(&(*to, *from))),
-        nodes: fault.nodes.clone(),
-        stops: fault.stops(),
-        leader: fault.leader,
-    });
-    let applications = ApplicationLog::of(&timeline);
-    let viewed_leader = timeline.views.iter().find_map(|seen| seen.view.leader);
-    Findings {
-        system: run.header.system.clone(),
-        decides: run.decides,
-        verdict: worst.unwrap_or(Verdict::Unknown).max(at_best),
-        problems: diagnosis::problems(&timeline, &guarantees),
-        guarantees,
-        doubts,
-        impact: impact::find(&timeline, applications.as_ref()),
-        lock: applications.as_ref().map(|log| LockImpact::of(&timeline, log)),
-        first_leader: timeline.faults.all.first().and_then(|fault| fault.leader).or(viewed_leader),
-        ttl_ms: applications.map(|log| log.ttl_ms),
-        operations: timeline.ops.len(),
-        faults: faults.collect(),
-        stalls_ms: timeline
-            .stalls
-            .all()
-            .iter()
-            .map(|stall| (ms(stall.from), ms(stall.to)))
-            .collect(),
-        duplicates: owners::find_duplicates(&timeline),
-        stale_reads: stale::find(&timeline),
-        conflicts: conflicts::find(&timeline),
-        convergence: convergence::find(&timeline),
-        member_disagreements: has_member_lists(&timeline).then(|| member_lists::find(&timeline)),
-        conflict_records: count_records(&timeline),
-        is_broadcast: run.is_broadcast(),
-        watch_delays: delays::find(&timeline),
-        interrupted: interrupted::find(&timeline),
+impl FaultFound {
+    fn of(timeline: &Timeline, fault: &RecordedFault) -> Self {
+        let links = &fault.partition;
+        Self {
+            id: fault.id,
+            kind: fault.kind.clone(),
+            action: fault.action,
+            state: fault.state,
+            detail: fault.details(),
+            from_ms: ms(fault.begin.from),
+            to_ms: fault.end.map(|end| ms(end.to)),
+            length_ms: ms(fault.length(timeline.run_end())),
+            partition: links.clone(),
+            sides: Connectivity::under(timeline, fault).sides(),
+            is_one_way: links.iter().any(|(from, to)| !links.contains(&(*to, *from))),
+            nodes: fault.nodes.clone(),
+            stops: fault.stops(),
+            leader: fault.leader,
+        }
     }
+}
+
+fn overall_verdict(guarantees: &[CheckedGuarantee], doubts: &[String]) -> Verdict {
+    // A run that tested no claimed guarantee proves nothing.
+    let counted = guarantees.iter().filter(|guarantee| guarantee.counts());
+    let worst = counted.map(|guarantee| guarantee.verdict).max().unwrap_or(Verdict::Unknown);
+
+    // Doubts keep a run from passing, but do not excuse a violation.
+    if doubts.is_empty() { worst } else { worst.max(Verdict::Unknown) }
+}
+
+fn first_leader(timeline: &Timeline) -> Option<NodeId> {
+    if let Some(first_fault) = timeline.faults.all.first()
+        && first_fault.leader.is_some()
+    {
+        return first_fault.leader;
+    }
+    timeline.views.iter().find_map(|seen| seen.view.leader)
+}
+
+fn member_disagreements(timeline: &Timeline) -> Option<Vec<MemberDisagreement>> {
+    let has_views_of_two_nodes = timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node);
+    if !timeline.run.capabilities.groups || !has_views_of_two_nodes {
+        return None;
+    }
+    Some(member_lists::find(timeline))
+}
+
+fn count_conflict_records(timeline: &Timeline) -> Option<RecordCount> {
+    if timeline.reports.is_empty() {
+        return None;
+    }
+
+    let mut ids = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    for record in timeline.reports.iter().flat_map(|report| report.records) {
+        ids.insert(&record.id);
+        names.insert(&record.name);
+    }
+    Some(RecordCount { records: ids.len(), names: names.len() })
 }

@@ -1,8 +1,13 @@
-//! Tells a harm that grows with its fault from one that ends by itself.
+//! Decides whether a harm would grow with a longer fault, so that the overview table can mark it.
+//!
+//! A *harm* is a period in which clients noticed something bad, such as blocked writes. Its length
+//! alone can mislead: 5 s of blocked writes may be an election, or the whole of a partition that
+//! might as well have lasted an hour. A *remedy* is what can end a harm while its fault continues,
+//! and a *heal* is the end of a fault.
 //!
 //! It is not enough that a harm was present at the heal. If a partition is about as long as the
-//! TTL, a lock of `cp` is vacant at that moment, but a longer partition would add nothing. The
-//! fault also has to outlast whatever would have ended the harm.
+//! TTL, a lock of `cp` is vacant at the heal, but a longer partition would add nothing. A harm is
+//! known to grow only if the fault also outlasted its remedy.
 
 use std::ops::Range;
 
@@ -18,17 +23,19 @@ const LASTED_MIN_MS: f64 = 500.0;
 /// An outage ends with its last failed request, which can be this long before the heal.
 const REQUEST_GAP_MS: f64 = 200.0;
 
-/// What a run shows about the effect of a longer fault on a harm.
+/// The effect of a longer fault on a harm, as far as a run shows it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(into = "&str")]
 pub(super) enum Growth {
+    /// The harm lasted until the heal, although its remedy was due before.
     UntilHeal,
     /// The harm even outlasted the time that the servers get to converge.
     PastHeal,
     /// The heal came before anything else could have ended the harm.
     Unknown,
-    /// The same, but Quorate's rules say what a longer partition would do.
+    /// The heal came too early, but by Quorate's rules a longer partition would prolong the harm.
     WouldGrow,
+    /// The heal came too early, but by Quorate's rules the remedy would have ended the harm.
     WouldNotGrow,
     /// The harm may have gone on, or begun, after the history stopped.
     EndedEarly,
@@ -47,7 +54,7 @@ impl From<Growth> for &str {
     }
 }
 
-/// What can end a harm while its fault continues.
+/// The event that can end a harm while its fault continues.
 #[derive(Clone, Copy)]
 pub(super) enum Remedy {
     Nothing,
@@ -56,6 +63,49 @@ pub(super) enum Remedy {
     Expiry,
     /// A lease expires, and any one candidate gets its lock.
     Takeover,
+}
+
+/// Returns the mark of a harm, or `None` if the harm did not last until a heal. The period is in
+/// milliseconds of the run.
+pub(super) fn mark(
+    run: &FinishedRun,
+    found: &Findings,
+    period: &Range<f64>,
+    remedy: Remedy,
+) -> Option<Growth> {
+    // Find the faults at whose heal the harm was present. Any request can be slow at a heal, but a
+    // name does not have two owners by chance, so a harm without a remedy needs no minimum length.
+    let present = match remedy {
+        Remedy::Nothing => period.start..period.end,
+        Remedy::Election => period.start + LASTED_MIN_MS..period.end + REQUEST_GAP_MS,
+        Remedy::Expiry | Remedy::Takeover => period.start + LASTED_MIN_MS..period.end,
+    };
+    let healed_meanwhile: Vec<&FaultFound> = found
+        .installed_faults()
+        .filter(|fault| fault.to_ms.is_some() && present.contains(&heal_ms(fault)))
+        .collect();
+    let last_fault = healed_meanwhile.last()?;
+
+    // If every fault was healed before the remedy was due, the run has measured no growth.
+    let due_ms = remedy.due_ms(run, found);
+    if healed_meanwhile.iter().all(|fault| fault.length_ms <= due_ms) {
+        return Some(remedy.predict(run, found, last_fault));
+    }
+
+    let last_heal_ms = healed_meanwhile.into_iter().map(heal_ms).reduce(f64::max)?;
+    let converged_ms = last_heal_ms + ms(ns(run.bounds.convergence));
+    Some(if period.end <= converged_ms { Growth::UntilHeal } else { Growth::PastHeal })
+}
+
+/// Returns whether a system that allows a lock to have a second holder may have avoided one only
+/// because every partition healed before the lease of the first holder had expired.
+pub(super) fn may_hide_second_holder(run: &FinishedRun, found: &Findings) -> bool {
+    if run.guarantees.one_order {
+        return false;
+    }
+    let partitions = found.installed_faults().filter(|fault| !fault.sides.is_empty());
+    let longest_ms = longest(partitions.map(|fault| fault.length_ms));
+    longest_ms.is_some_and(|length_ms| length_ms <= Remedy::Expiry.due_ms(run, found))
 }
 
 impl Remedy {
@@ -80,7 +130,7 @@ impl Remedy {
         let is_alone = found.installed_faults().all(|other| {
             other.id == fault.id
                 || other.to_ms.is_some_and(|to_ms| to_ms < fault.from_ms)
-                || other.from_ms > fault.from_ms + fault.length_ms
+                || other.from_ms > heal_ms(fault)
         });
         let has_majority = is_alone && largest_side.len() * 2 > run.header.nodes.len();
 
@@ -93,36 +143,7 @@ impl Remedy {
     }
 }
 
-/// Returns the mark of a harm, given in milliseconds of the run, if it lasted until a heal.
-pub(super) fn mark(
-    run: &FinishedRun,
-    found: &Findings,
-    period: &Range<f64>,
-    remedy: Remedy,
-) -> Option<Growth> {
-    // Any request can be slow at a heal, but a name does not have two owners by chance.
-    let established = match remedy {
-        Remedy::Nothing => period.start..period.end,
-        Remedy::Election => period.start + LASTED_MIN_MS..period.end + REQUEST_GAP_MS,
-        Remedy::Expiry | Remedy::Takeover => period.start + LASTED_MIN_MS..period.end,
-    };
-    let heal = |fault: &FaultFound| fault.from_ms + fault.length_ms;
-    let healed = found.installed_faults().filter(|fault| fault.to_ms.is_some());
-    let outlasted = Vec::from_iter(healed.filter(|fault| established.contains(&heal(fault))));
-    let last_heal = outlasted.iter().map(|fault| heal(fault)).reduce(f64::max)?;
-
-    if outlasted.iter().all(|fault| fault.length_ms <= remedy.due_ms(run, found)) {
-        return outlasted.last().map(|fault| remedy.predict(run, found, fault));
-    }
-
-    let recovered = last_heal + ms(ns(run.bounds.convergence));
-    Some(if period.end <= recovered { Growth::UntilHeal } else { Growth::PastHeal })
-}
-
-/// Returns whether a system that allows a second holder may have avoided one only because every
-/// partition healed before the lease of the first had expired.
-pub(super) fn may_hide_second_holder(run: &FinishedRun, found: &Findings) -> bool {
-    let partitions = found.installed_faults().filter(|fault| !fault.sides.is_empty());
-    let length = longest(partitions.map(|fault| fault.length_ms));
-    !run.guarantees.one_order && length.is_some_and(|ms| ms <= Remedy::Expiry.due_ms(run, found))
+/// Returns when the referee began to undo a fault, or else the end of the run.
+fn heal_ms(fault: &FaultFound) -> f64 {
+    fault.from_ms + fault.length_ms
 }

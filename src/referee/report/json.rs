@@ -1,4 +1,4 @@
-//! Writes `report.json` for scripts.
+//! Writes `report.json` for scripts: the verdict, a summary, and the findings of each system.
 
 use std::io;
 
@@ -12,9 +12,13 @@ use crate::guarantees::Verdict;
 use crate::shared::facts::Fact;
 use crate::shared::finished::{Bounds, SkippedSystem};
 
+/// The version of the file's layout.
+const FORMAT: u32 = 1;
+
 #[derive(Serialize)]
 struct Report<'a> {
     format: u32,
+    /// The version of Quorate that made the runs.
     version: &'a str,
     seed: u64,
     command: &'a str,
@@ -43,7 +47,7 @@ struct System<'a> {
 
 pub(super) fn text(checked: &CheckedRuns) -> io::Result<String> {
     let set = &checked.set;
-    let systems = set.runs.iter().zip(&checked.findings).map(|(run, findings)| System {
+    let systems = checked.runs().map(|(run, findings)| System {
         summary: prose::summary(run, findings),
         nodes: &run.header.nodes,
         schedule_hash: &run.header.schedule,
@@ -51,23 +55,29 @@ pub(super) fn text(checked: &CheckedRuns) -> io::Result<String> {
         facts: &run.facts,
         findings,
     });
-    let problems = checked.findings.iter().filter_map(|found| found.problems.first());
-    let mut summary: Vec<String> = problems.map(|problem| problem.sentence.clone()).collect();
-    summary.push(Opening::of(checked).sentence());
     let report = Report {
-        format: 1,
+        format: FORMAT,
         version: &set.version,
         seed: set.seed,
         command: &set.command,
         started_at: &set.started_at,
         verdict: checked.verdict(),
-        summary: summary.join(" "),
+        summary: summary(checked),
         facts: &set.facts,
         systems: systems.collect(),
         skipped: &set.skipped,
         schedule: &set.schedule,
     };
+
     let mut text = serde_json::to_string_pretty(&report)?;
     text.push('\n');
     Ok(text)
+}
+
+/// Returns the most fundamental problem of each system that has one, followed by the opening.
+fn summary(checked: &CheckedRuns) -> String {
+    let problems = checked.findings.iter().filter_map(|found| found.problems.first());
+    let mut sentences: Vec<String> = problems.map(|problem| problem.sentence.clone()).collect();
+    sentences.push(Opening::of(checked).text());
+    sentences.join(" ")
 }

@@ -1,29 +1,52 @@
 //! Reports a comparison as a terminal table, as `report.json`, and as a self-contained HTML page.
 //!
-//! - [`check_runs`] analyses all runs once, and `findings` holds the results of one run
-//! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
-//! - `opening`, `prose`: the summary, and each system's verdict as text
+//! [`check_runs`] analyses all runs once, and the three outputs are made from its results.
+//!
+//! The results:
+//! - `findings`: the verdicts and measurements of one run
+//! - `diagnosis`, `evidence`: what went wrong, and the checks that identify a specific cause
+//! - `counterexample`: the few requests that show it
+//!
+//! The texts and figures that the outputs share:
+//! - `opening`, `behaviour`: the summary of the faults, and of what clients noticed
+//! - `prose`, `about`: each system's verdict as text, and a description of the system
 //! - `overview`: the table of the first screen, in which `growth` marks the harms that last
-//! - `impact`, `figures`: further figures, for each region or side and for the whole run
+//! - `figures`, `impact`: further figures, for the whole run and for each region or side
+//!
+//! The outputs:
 //! - `table`: the terminal output
 //! - `json`: `report.json`, for scripts
-//! - `page`: `index.html` and its data, with `rows` (who owned a name, who was in a group) and
-//!   `anomalies`
+//! - `page`: `index.html`, in which the scripts in `assets/` draw the embedded data
+//!
+//! The page's data:
+//! - `name_choice`, `name_rows`: the names to show, and who owned each of them
+//! - `group_rows`: the size of each group
+//! - `stretches`: the bars that both kinds of row make from a node's views
+//! - `series`: leaders, outages, latency and divergence over time
+//! - `anomalies`: the list of violations
+//! - `arrays`: the compact JSON form of small records
 
 pub mod about;
 mod anomalies;
+mod arrays;
+mod behaviour;
 mod counterexample;
 mod diagnosis;
+mod evidence;
 mod figures;
 mod findings;
+mod group_rows;
 mod growth;
 mod impact;
 mod json;
+mod name_choice;
+mod name_rows;
 mod opening;
 mod overview;
 mod page;
 mod prose;
-mod rows;
+mod series;
+mod stretches;
 mod table;
 
 use std::fs::{self, File};
@@ -34,7 +57,7 @@ use rayon::prelude::*;
 
 pub use self::findings::{Findings, analyse};
 use crate::guarantees::Verdict;
-use crate::shared::finished::RunSet;
+use crate::shared::finished::{FinishedRun, RunSet};
 
 /// The runs of a comparison, with their verdicts.
 pub struct CheckedRuns {
@@ -51,12 +74,19 @@ pub fn check_runs(set: RunSet) -> CheckedRuns {
 
 impl CheckedRuns {
     /// Returns the worst verdict among the systems that affect the exit code, or `None` if none of
-    /// them ran.
+    /// them ran. The verdict of an unfinished comparison is at best unknown.
     pub fn verdict(&self) -> Option<Verdict> {
-        let verdicts =
-            self.findings.iter().filter(|found| found.decides).map(|found| found.verdict);
-        let at_best = self.set.unfinished_reason().map(|_| Verdict::Unknown);
-        verdicts.chain(at_best).max()
+        let deciding = self.findings.iter().filter(|found| found.decides);
+        let worst = deciding.map(|found| found.verdict).max();
+        if self.set.unfinished_reason().is_some() {
+            return worst.max(Some(Verdict::Unknown));
+        }
+        worst
+    }
+
+    /// Pairs each run with its findings.
+    fn runs(&self) -> impl Iterator<Item = (&FinishedRun, &Findings)> {
+        self.set.runs.iter().zip(&self.findings)
     }
 }
 

@@ -1,6 +1,12 @@
-//! The summary at the top of the page and the terminal report: what happened to the servers, and
-//! the worst that each system's clients noticed. All of it comes from the histories, and none from
-//! the name of a fault.
+//! The *opening*: the summary at the top of the page and of the terminal report.
+//!
+//! It says what happened to the servers, and then what each system's clients noticed. For example:
+//! "Three servers, with a partition that cut off the leader. It lasted 5.0 s. cp blocked writes for
+//! up to 5.2 s in the minority. ap kept accepting writes."
+//!
+//! All of it comes from the histories, and none from the name of a fault, because a fault may fail
+//! to take effect in some systems. The faults are therefore described as they happened in the
+//! *reference run*, which is the run that experienced the most.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +14,12 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::CheckedRuns;
-use super::figures::{duration, longest, time_with_two_owners};
+use super::arrays::serialize_as_array;
+use super::behaviour::{self, join_clauses};
+use super::figures::{duration, longest};
 use super::findings::{FaultFound, Findings};
-use super::overview::CLEAR_DIFFERENCE_MS;
-use crate::analysis::impact::{Downtime, EVERYWHERE, LatencyChange, LostWrites, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
-use crate::guarantees::{GuaranteeId, Verdict};
+use crate::guarantees::Verdict;
 use crate::shared::facts::FactKind;
 use crate::shared::faults::actions::ActionName;
 use crate::shared::finished::FinishedRun;
@@ -23,75 +29,72 @@ use crate::shared::history::{FaultState, Header};
 const FAULTS_DETAILED: usize = 3;
 /// Maximum number of kinds of fault that the summary names. Beyond this, it only gives a count.
 const KINDS_NAMED: usize = 5;
-/// Faults that begin within this time of each other count as simultaneous.
-const TOGETHER_MS: f64 = 100.0;
-/// A median latency has clearly risen if it has grown by this factor, and by [`SLOWER_MS`].
-const SLOWER_FACTOR: f64 = 1.25;
-const SLOWER_MS: f64 = 10.0;
+/// Two faults count as simultaneous, or as equally long, if they differ by less than this.
+const TOLERANCE_MS: f64 = 100.0;
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Serialize)]
 pub(super) struct Opening {
     /// The headline: the servers and their faults, and whether the result is inconclusive.
-    pub faults: String,
-    /// Pairs of system names and their behaviour. Systems that behaved alike share a pair.
-    pub systems: Vec<(String, String)>,
+    faults: String,
+    systems: Vec<SharedBehaviour>,
 }
+
+/// A sentence about all systems that behaved alike.
+struct SharedBehaviour {
+    /// The subject, as in "cp and etcd".
+    names: String,
+    /// The rest of the sentence, without a full stop.
+    behaviour: String,
+}
+
+serialize_as_array!(SharedBehaviour: names, behaviour);
 
 impl Opening {
-    /// Describes the faults of the system that experienced the most, and points out each system
-    /// that experienced fewer.
     pub fn of(checked: &CheckedRuns) -> Self {
-        let runs = checked.set.runs.iter().zip(&checked.findings);
-        let Some((run, most)) =
-            runs.max_by_key(|(_, found)| (found.installed_faults().count(), found.has_faults()))
-        else {
+        let most_faults = checked
+            .runs()
+            .max_by_key(|(_, found)| (found.installed_faults().count(), found.has_faults()));
+        let Some((run, reference)) = most_faults else {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
-        let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
-        for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-            let servers = run.fact(FactKind::Servers);
-            let servers = servers.map(|count| format!("had a server on only {count} of the nodes"));
-            let caveats = servers.into_iter().chain(fewer_faults(found, most));
-            let mut words = join_clauses(&caveats.chain(behaviour(run, found)).collect::<Vec<_>>());
-            if run.early_end().is_some() {
-                words = format!("did not finish its run. Until then, it {words}");
-            }
-            match alike.iter_mut().find(|(_, other)| *other == words) {
-                Some((names, _)) => names.push(&found.system),
-                None => alike.push((vec![&found.system], words)),
-            }
-        }
-        let header = &run.header;
-        Self {
-            faults: format!(
-                "{}{}, {}.{}",
-                inconclusive(checked),
-                cluster(header),
-                faults(header, most, &checked.findings),
-                fault_lengths(most, checked).unwrap_or_default()
-            ),
-            systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
-        }
+
+        let cluster = describe_cluster(&run.header);
+        let faults = describe_faults(&run.header, reference, &checked.findings);
+        let mut headline = Vec::new();
+        headline.extend(name_inconclusive_systems(checked));
+        headline.push(format!("{cluster}, {faults}."));
+        headline.extend(describe_fault_lengths(checked, reference));
+
+        Self { faults: headline.join(" "), systems: describe_systems(checked, reference) }
     }
 
-    pub fn sentence(&self) -> String {
-        let systems = self.systems.iter().map(|(names, outcome)| format!(" {names} {outcome}."));
-        [self.faults.clone()].into_iter().chain(systems).collect()
+    /// Returns the whole opening as one paragraph.
+    pub fn text(&self) -> String {
+        let mut text = self.faults.clone();
+        for SharedBehaviour { names, behaviour } in &self.systems {
+            text += &format!(" {names} {behaviour}.");
+        }
+        text
     }
 }
 
-/// Returns a sentence that names the systems without a verdict, or nothing if all have one.
-fn inconclusive(checked: &CheckedRuns) -> String {
+fn name_inconclusive_systems(checked: &CheckedRuns) -> Option<String> {
     let unknown = checked.findings.iter().filter(|found| found.verdict == Verdict::Unknown);
     let systems: Vec<&str> = unknown.map(|found| found.system.as_str()).collect();
-    match systems[..] {
-        [] => String::new(),
-        _ => format!("Inconclusive for {}. ", enumerate(&systems)),
+    if systems.is_empty() {
+        return None;
     }
+    Some(format!("Inconclusive for {}.", enumerate(&systems)))
 }
 
-fn cluster(header: &Header) -> String {
-    let servers = servers(header.nodes.len());
+fn describe_cluster(header: &Header) -> String {
+    const NUMERALS: [&str; 8] = ["Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine"];
+    let servers = match header.nodes.len() {
+        1 => "One server".to_owned(),
+        count @ 2..=9 => format!("{} servers", NUMERALS[count - 2]),
+        count => format!("{count} servers"),
+    };
+
     let round_trip = header.regions.longest_round_trip().as_millis();
     match header.regions.0.len() {
         0 | 1 => servers,
@@ -100,75 +103,161 @@ fn cluster(header: &Header) -> String {
     }
 }
 
-fn servers(nodes: usize) -> String {
-    const WORDS: [&str; 9] =
-        ["One", "Two", "Three", "Four", "Five", "Six", "Seven", "Eight", "Nine"];
-    match nodes {
-        1 => "One server".to_owned(),
-        n => format!(
-            "{} servers",
-            WORDS.get(n.wrapping_sub(1)).map_or(n.to_string(), |word| (*word).to_owned())
-        ),
-    }
+/// The words for a fault, in two parts so that the noun can be put into the plural.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FaultPhrase {
+    noun: &'static str,
+    /// The words after the noun, with a leading space, as in " of the leader". It may be empty.
+    details: String,
 }
 
-/// Returns a sentence that says how long the faults lasted, because many harms last just as long.
-fn fault_lengths(most: &Findings, checked: &CheckedRuns) -> Option<String> {
-    let runs = checked.set.runs.iter().zip(&checked.findings);
-    let finished = runs.filter(|(run, _)| run.early_end().is_none());
-    let faults = finished.flat_map(|(_, found)| found.installed_faults());
-    let lengths = Vec::from_iter(faults.map(|fault| fault.length_ms));
-    let shortest = lengths.iter().copied().reduce(f64::min)?;
-    let longest = longest(lengths.into_iter())?;
+/// Lists the faults of the reference run, as in "with a pause of the leader, and 2 clock jumps".
+fn describe_faults(header: &Header, reference: &Findings, all: &[Findings]) -> String {
+    let faults = merged_faults(reference);
+    let mut phrases: Vec<_> = faults.iter().map(|fault| fault_phrase(header, fault, all)).collect();
 
-    let is_single = merged_faults(most).len() == 1;
-    if longest - shortest < TOGETHER_MS {
-        let subject = if is_single { "It" } else { "Each" };
-        return Some(format!(" {subject} lasted {}.", duration(longest)));
+    // The details of many different faults would make the sentence too long.
+    if BTreeSet::from_iter(&phrases).len() > FAULTS_DETAILED {
+        for phrase in &mut phrases {
+            phrase.details.clear();
+        }
     }
 
-    let subject = if is_single { "It" } else { "They" };
-    Some(format!(" {subject} lasted between {} and {}.", duration(shortest), duration(longest)))
+    // Equal phrases are named once, in the place of the first.
+    let mut counted: Vec<(FaultPhrase, usize)> = Vec::new();
+    for phrase in phrases {
+        match counted.iter_mut().find(|(other, _)| *other == phrase) {
+            Some((_, count)) => *count += 1,
+            None => counted.push((phrase, 1)),
+        }
+    }
+
+    let mut kinds = Vec::new();
+    for (FaultPhrase { noun, details }, count) in counted {
+        kinds.push(match count {
+            1 => format!("a {noun}{details}"),
+            _ => format!("{}{details}", plural(count, noun)),
+        });
+    }
+    match kinds.len() {
+        0 if reference.has_faults() => "with faults that may not have taken effect".to_owned(),
+        0 => "without faults".to_owned(),
+        1..=KINDS_NAMED => format!("with {}", join_clauses(&kinds)),
+        count => format!("with {} of {count} kinds", plural(faults.len(), "fault")),
+    }
 }
 
 /// Returns the installed faults. Servers that were stopped together are one fault, even if they
 /// were started again one by one.
 fn merged_faults(found: &Findings) -> Vec<FaultFound> {
-    let mut faults: Vec<FaultFound> = found.installed_faults().cloned().collect();
-    faults.dedup_by(|next, last| {
-        let is_same =
-            last.stops && next.action == last.action && next.from_ms - last.from_ms < TOGETHER_MS;
-        if is_same {
-            last.nodes.append(&mut next.nodes);
+    let mut merged: Vec<FaultFound> = Vec::new();
+    for fault in found.installed_faults() {
+        if let Some(previous) = merged.last_mut()
+            && previous.stops
+            && fault.action == previous.action
+            && fault.from_ms - previous.from_ms < TOLERANCE_MS
+        {
+            previous.nodes.extend(&fault.nodes);
+        } else {
+            merged.push(fault.clone());
         }
-        is_same
-    });
-    faults
+    }
+    merged
 }
 
-fn faults(header: &Header, found: &Findings, all: &[Findings]) -> String {
-    let merged = merged_faults(found);
-    let mut described: Vec<_> = merged.iter().map(|fault| describe(header, fault, all)).collect();
-    if described.iter().collect::<BTreeSet<_>>().len() > FAULTS_DETAILED {
-        described.iter_mut().for_each(|(_, details)| details.clear());
-    }
-    let mut counted: Vec<((&str, String), usize)> = Vec::new();
-    for words in described {
-        match counted.iter_mut().find(|(other, _)| *other == words) {
-            Some((_, count)) => *count += 1,
-            None => counted.push((words, 1)),
+fn fault_phrase(header: &Header, fault: &FaultFound, all: &[Findings]) -> FaultPhrase {
+    let targets_name = name_targets(header, fault, all);
+    let servers = match &targets_name {
+        Some(name) => name.clone(),
+        None if fault.nodes.len() == 1 => "a single server".to_owned(),
+        None => plural(fault.nodes.len(), "server"),
+    };
+    let of_servers = format!(" of {servers}");
+    let at_servers = format!(" at {servers}");
+
+    let (noun, details) = match fault.action {
+        ActionName::Partition => return partition_phrase(header, fault, targets_name),
+        ActionName::Lose => ("message-loss period", String::new()),
+        ActionName::Delay => ("slow-link period", String::new()),
+        ActionName::DropResponses => ("lost-response period", String::new()),
+        ActionName::Skew => ("clock jump", String::new()),
+        ActionName::Transfer => ("leadership transfer", String::new()),
+        ActionName::Kill => ("kill", of_servers),
+        ActionName::Terminate => ("restart", of_servers),
+        ActionName::PowerFailure => ("power failure", of_servers),
+        ActionName::Pause => ("pause", of_servers),
+        ActionName::Replace => ("replacement", of_servers),
+        ActionName::FillDisk => ("full disk", at_servers),
+        ActionName::HangDisk => ("hanging disk", at_servers),
+        ActionName::SlowDisk => ("slow disk", at_servers),
+        ActionName::Corrupt => ("corrupted disk", at_servers),
+    };
+    FaultPhrase { noun, details }
+}
+
+fn partition_phrase(
+    header: &Header,
+    fault: &FaultFound,
+    targets_name: Option<String>,
+) -> FaultPhrase {
+    // Without sides, some links are cut, but all servers are still connected through others.
+    if fault.sides.is_empty() {
+        let ends: BTreeSet<NodeId> = fault.partition.iter().map(|(from, _)| *from).collect();
+        let regions = header.regions.names_of(&Vec::from_iter(ends));
+        if let Some([one, other]) = regions.as_deref() {
+            let details = format!(" between {one} and {other}");
+            return FaultPhrase { noun: "broken link", details };
         }
+        return FaultPhrase { noun: "partial partition", details: String::new() };
     }
-    let phrases = counted.iter().map(|((noun, details), count)| match count {
-        1 => format!("a {noun}{details}"),
-        _ => format!("{}{details}", plural(*count, noun)),
-    });
-    match counted.len() {
-        0 if found.has_faults() => "with faults that may not have taken effect".to_owned(),
-        0 => "without faults".to_owned(),
-        1..=KINDS_NAMED => format!("with {}", join_clauses(&phrases.collect::<Vec<_>>())),
-        kinds => format!("with {} of {kinds} kinds", plural(merged.len(), "fault")),
+
+    let noun = if fault.is_one_way { "one-way partition" } else { "partition" };
+    if let [minority, majority] = &fault.sides[..]
+        && minority.len() < majority.len()
+    {
+        let servers = targets_name.unwrap_or_else(|| plural(minority.len(), "server"));
+        return FaultPhrase { noun, details: format!(" that cut off {servers}") };
     }
+
+    let sizes: Vec<String> = fault.sides.iter().rev().map(|side| side.len().to_string()).collect();
+    FaultPhrase { noun, details: format!(" into groups of {}", enumerate(&sizes)) }
+}
+
+/// Returns a name for a fault's targets that is true in all runs, if there is one. The same fault
+/// can hit different servers in each run, because the systems have different leaders.
+fn name_targets(header: &Header, fault: &FaultFound, all: &[Findings]) -> Option<String> {
+    let servers = targets(fault);
+    if servers.len() == header.nodes.len() {
+        return Some("all servers".to_owned());
+    }
+
+    let all_faults = all.iter().flat_map(Findings::installed_faults);
+    let in_each_run: Vec<&FaultFound> = all_faults.filter(|other| other.id == fault.id).collect();
+
+    let mut all_targets = in_each_run.iter().flat_map(|other| targets(other));
+    if all_targets.all(|node| servers.contains(node))
+        && let Some(regions) = header.regions.names_of(servers)
+    {
+        return Some(enumerate(&regions));
+    }
+
+    if servers.len() == 1 && hits_only_leaders(&in_each_run) {
+        return Some("the leader".to_owned());
+    }
+    None
+}
+
+/// Returns whether some of the runs had a leader, and the fault hit exactly the leader in those.
+fn hits_only_leaders(in_each_run: &[&FaultFound]) -> bool {
+    let mut has_leader = false;
+    for fault in in_each_run {
+        let Some(leader) = fault.leader else { continue };
+        if targets(fault) != [leader] {
+            return false;
+        }
+        has_leader = true;
+    }
+    has_leader
 }
 
 /// Returns the servers that a fault hit, or that a partition cut off from the others.
@@ -176,205 +265,76 @@ fn targets(fault: &FaultFound) -> &[NodeId] {
     fault.sides.first().unwrap_or(&fault.nodes)
 }
 
-/// Returns a name for a fault's targets that is true in all systems, which have different leaders.
-fn name_targets(header: &Header, fault: &FaultFound, all: &[Findings]) -> Option<String> {
-    let in_all: Vec<&FaultFound> =
-        all.iter().flat_map(Findings::installed_faults).filter(|it| it.id == fault.id).collect();
-    let is_same =
-        in_all.iter().all(|other| targets(other).iter().all(|node| targets(fault).contains(node)));
-    let hits_leader = in_all.iter().filter_map(|it| Some(targets(it) == [it.leader?])).min();
-    match header.regions.names_of(targets(fault)) {
-        _ if targets(fault).len() == header.nodes.len() => Some("all servers".to_owned()),
-        Some(regions) if is_same => Some(enumerate(&regions)),
-        _ if targets(fault).len() == 1 && hits_leader == Some(true) => {
-            Some("the leader".to_owned())
+/// Returns a sentence that says how long the faults lasted, because many harms last just as long.
+fn describe_fault_lengths(checked: &CheckedRuns, reference: &Findings) -> Option<String> {
+    let mut lengths_ms = Vec::new();
+    for (run, found) in checked.runs() {
+        // A run that ended early may have cut a fault short.
+        if run.early_end().is_none() {
+            lengths_ms.extend(found.installed_faults().map(|fault| fault.length_ms));
         }
-        _ => None,
     }
+    let shortest = lengths_ms.iter().copied().reduce(f64::min)?;
+    let longest = longest(lengths_ms.into_iter())?;
+
+    let is_single = merged_faults(reference).len() == 1;
+    if longest - shortest < TOLERANCE_MS {
+        let subject = if is_single { "It" } else { "Each" };
+        return Some(format!("{subject} lasted {}.", duration(longest)));
+    }
+
+    let subject = if is_single { "It" } else { "They" };
+    Some(format!("{subject} lasted between {} and {}.", duration(shortest), duration(longest)))
 }
 
-/// Returns a noun for what a fault did, and the details that may follow the noun.
-fn describe(header: &Header, fault: &FaultFound, all: &[Findings]) -> (&'static str, String) {
-    let name = name_targets(header, fault, all);
-    let servers = name.clone().unwrap_or_else(|| match fault.nodes.len() {
-        1 => "a single server".to_owned(),
-        count => plural(count, "server"),
-    });
-    let of = format!(" of {servers}");
-    let at = format!(" at {servers}");
-    match fault.action {
-        ActionName::Partition => {
-            let noun = if fault.is_one_way { "one-way partition" } else { "partition" };
-            let sizes = fault.sides.iter().rev().map(|side| side.len().to_string());
-            match (&fault.sides[..], name) {
-                ([], _) => {
-                    let ends = BTreeSet::from_iter(fault.partition.iter().map(|(from, _)| *from));
-                    match header.regions.names_of(&Vec::from_iter(ends)).as_deref() {
-                        Some([one, other]) => {
-                            ("broken link", format!(" between {one} and {other}"))
-                        }
-                        _ => ("partial partition", String::new()),
-                    }
-                }
-                ([small, large], name) if small.len() < large.len() => {
-                    let name = name.unwrap_or_else(|| plural(small.len(), "server"));
-                    (noun, format!(" that cut off {name}"))
-                }
-                _ => (noun, format!(" into groups of {}", enumerate(&sizes.collect::<Vec<_>>()))),
-            }
+/// Describes every system. Systems with the same description share a sentence.
+fn describe_systems(checked: &CheckedRuns, reference: &Findings) -> Vec<SharedBehaviour> {
+    let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
+    for (run, found) in checked.runs() {
+        let behaviour = describe_system(run, found, reference);
+        match groups.iter_mut().find(|(_, other)| *other == behaviour) {
+            Some((names, _)) => names.push(&found.system),
+            None => groups.push((vec![&found.system], behaviour)),
         }
-        ActionName::Lose => ("message-loss period", String::new()),
-        ActionName::Delay => ("slow-link period", String::new()),
-        ActionName::DropResponses => ("lost-response period", String::new()),
-        ActionName::Skew => ("clock jump", String::new()),
-        ActionName::Transfer => ("leadership transfer", String::new()),
-        ActionName::Kill => ("kill", of),
-        ActionName::Terminate => ("restart", of),
-        ActionName::PowerFailure => ("power failure", of),
-        ActionName::Pause => ("pause", of),
-        ActionName::Replace => ("replacement", of),
-        ActionName::FillDisk => ("full disk", at),
-        ActionName::HangDisk => ("hanging disk", at),
-        ActionName::SlowDisk => ("slow disk", at),
-        ActionName::Corrupt => ("corrupted disk", at),
     }
+
+    groups
+        .into_iter()
+        .map(|(names, behaviour)| SharedBehaviour { names: enumerate(&names), behaviour })
+        .collect()
 }
 
-/// Returns a caveat if `found` did not experience all the faults of `most`.
-fn fewer_faults(found: &Findings, most: &Findings) -> Option<String> {
-    let met = most
+/// Says in what way the headline is not true of a run, and then what its clients noticed.
+fn describe_system(run: &FinishedRun, found: &Findings, reference: &Findings) -> String {
+    let mut clauses = Vec::new();
+    if let Some(count) = run.fact(FactKind::Servers) {
+        clauses.push(format!("had a server on only {count} of the nodes"));
+    }
+    clauses.extend(describe_missed_faults(found, reference));
+    clauses.extend(behaviour::clauses(run, found));
+
+    let description = join_clauses(&clauses);
+    if run.early_end().is_some() {
+        return format!("did not finish its run. Until then, it {description}");
+    }
+    description
+}
+
+/// Returns a clause if a run did not experience all the faults of the reference run.
+fn describe_missed_faults(found: &Findings, reference: &Findings) -> Option<String> {
+    let all = reference.installed_faults().count();
+    let experienced = reference
         .installed_faults()
         .filter(|fault| found.installed_faults().any(|own| own.id == fault.id))
         .count();
-    let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
-    let qualifier = if is_unsure { "is known to have " } else { "" };
-    match (met, most.installed_faults().count()) {
-        (met, all) if met == all => None,
-        (0, _) => Some(format!("{qualifier}experienced none of these faults")),
-        (met, all) => Some(format!("{qualifier}experienced only {met} of these {all} faults")),
-    }
-}
-
-/// Describes the worst that a system's clients noticed, as phrases that follow the system's name.
-pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
-    let mut clauses = Vec::new();
-    if found.verdict == Verdict::Holds
-        && let Some(registers) = found.guarantee(GuaranteeId::LinearizableRegisters)
-    {
-        clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
-    }
-    clauses.push(longest_outages(run, found));
-    clauses.extend(slowdown(found));
-    let two_owners = time_with_two_owners(found, found.duplicates.acknowledged());
-    match found.lost_writes() {
-        None | Some(LostWrites { count: 0, .. }) => {}
-        // The clause about two owners covers these.
-        Some(lost) if lost.count == lost.in_conflicts && two_owners.is_some() => {}
-        Some(_) => clauses.push("lost acknowledged writes".to_owned()),
-    }
-    if found.stale_reads.stale > 0 && found.allows_lagging_reads() {
-        let age = duration(found.stale_reads.age_max_ms);
-        clauses.push(format!("served stale reads (up to {age} old)"));
-    }
-    if let Some(time) = two_owners {
-        clauses.push(format!("gave names two owners {time}"));
-    } else if let Some(lock) = found.lock.as_ref().filter(|it| it.held_twice.longest_ms > 0.0) {
-        let time = duration(lock.held_twice.longest_ms);
-        clauses.push(format!("gave a lock two holders for up to {time}"));
-    }
-    let vacant = found.lock.as_ref().map(|lock| lock.vacant.longest_ms);
-    if let Some(ms @ CLEAR_DIFFERENCE_MS..) = vacant {
-        clauses.push(format!("left a lock vacant for {}", duration(ms)));
-    }
-    let missing = found.impact.iter().flat_map(|place| &place.reachable_service_missing);
-    if let Some(ms @ CLEAR_DIFFERENCE_MS..) = longest(missing.map(|time| time.longest_ms)) {
-        clauses.push(format!("dropped a reachable service for {}", duration(ms)));
-    }
-    if let differing @ 1.. = found.convergence.differing_at_end.len() {
-        clauses.push(format!("ended with servers that differed on {}", plural(differing, "key")));
-    }
-    clauses
-}
-
-/// Describes the longest write outage of each place that had one.
-fn longest_outages(run: &FinishedRun, found: &Findings) -> String {
-    let measured =
-        found.impact.iter().filter_map(|it| Some((&it.place, it.write_outage.as_ref()?)));
-    let mut outages: Vec<(&String, &Downtime)> = measured.collect();
-    if outages.is_empty() {
-        return "received no write".to_owned();
-    }
-
-    // If at some time no side had a majority, the clients of the larger side waited then too. A
-    // shorter time "in the majority" would seem to deny that.
-    let without_majority = outages.iter().find(|(place, _)| *place == NO_MAJORITY);
-    let least_ms = without_majority.map_or(0.0, |(_, time)| time.longest_ms);
-    outages.retain(|(_, time)| time.longest_ms > 0.0 && time.longest_ms >= least_ms);
-    if outages.is_empty() {
-        return "kept accepting writes".to_owned();
-    }
-
-    let phrases = Vec::from_iter(outages.iter().map(|(place, time)| outage(run, place, time)));
-    format!("blocked writes for up to {}", enumerate(&phrases))
-}
-
-/// Says how long an outage lasted and whom it hit, as in "5.2 s at one client in the majority".
-fn outage(run: &FinishedRun, place: &str, time: &Downtime) -> String {
-    let clients = match time.only_at.len() {
-        0 => String::new(),
-        1 => " at one client".to_owned(),
-        count => format!(" at {count} clients"),
-    };
-    let place = match place {
-        EVERYWHERE => String::new(),
-        NO_MAJORITY => " without a majority".to_owned(),
-        side if run.header.regions.is_empty() => format!(" in the {side}"),
-        region => format!(" in {region}"),
-    };
-    format!("{}{clients}{place}", duration(time.longest_ms))
-}
-
-/// Says by how much requests slowed down, in a run with a fault that is meant to slow them. The
-/// table has only outages, and would make such a fault look harmless.
-fn slowdown(found: &Findings) -> Option<String> {
-    let slowing = [ActionName::Delay, ActionName::Lose, ActionName::SlowDisk];
-    if !found.installed_faults().any(|fault| slowing.contains(&fault.action)) {
+    if experienced == all {
         return None;
     }
 
-    // In `ap`, only a new name waits for another server, which the median of all writes would hide.
-    let places = || found.impact.iter();
-    let mut kinds = vec![
-        ("registration", worst_medians(places().filter_map(|it| it.register_latency))),
-        ("join", worst_medians(places().filter_map(|it| it.join_latency))),
-    ];
-    if !found.has_names() {
-        kinds = vec![("write", worst_medians(places().filter_map(|it| it.write_latency)))];
+    let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
+    let qualifier = if is_unsure { "is known to have " } else { "" };
+    if experienced == 0 {
+        return Some(format!("{qualifier}experienced none of these faults"));
     }
-    kinds.push(("read", worst_medians(places().filter_map(|it| it.read_latency))));
-
-    let mut phrases = Vec::new();
-    for (kind, medians) in kinds {
-        if let Some((before, during)) = medians
-            && during > (before * SLOWER_FACTOR).max(before + SLOWER_MS)
-        {
-            phrases.push(format!("{kind} from {} to {}", duration(before), duration(during)));
-        }
-    }
-    (!phrases.is_empty()).then(|| format!("slowed the median {}", enumerate(&phrases)))
-}
-
-/// Returns the medians without a fault and during one, at the place where they differed most.
-fn worst_medians(places: impl Iterator<Item = LatencyChange>) -> Option<(f64, f64)> {
-    let medians = places.filter_map(|it| Some((it.no_fault?.p50_ms, it.in_faults?.p50_ms)));
-    let rise = |(before, during): &(f64, f64)| during - before;
-    medians.max_by(|one, other| rise(one).total_cmp(&rise(other)))
-}
-
-/// Joins phrases that are too long for a bare "and".
-pub(super) fn join_clauses(clauses: &[String]) -> String {
-    match clauses {
-        [first @ .., last] if !first.is_empty() => format!("{}, and {last}", first.join(", ")),
-        _ => clauses.concat(),
-    }
+    Some(format!("{qualifier}experienced only {experienced} of these {all} faults"))
 }

@@ -1,18 +1,22 @@
 //! The table of the first screen, for both the terminal and the page.
 //!
-//! It has one point of view: a client that knows all servers, and fails over. A cell is the longest
-//! period at the client that fared worst. It is never a count, which would describe the workload.
+//! Each row is a *harm* that an application can notice, such as blocked writes, and each column is
+//! a system. The table has one point of view: a client that knows all servers, and fails over. A
+//! cell is the longest period at the client that fared worst. It is never a count, which would
+//! describe the workload.
+//!
+//! A cell also has a *rating*, which compares it with the other systems, and may have a *mark*,
+//! which says whether a longer fault would prolong the harm (see `growth`).
 
 use std::ops::Range;
 
-use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::CheckedRuns;
 use super::figures::duration;
 use super::findings::Findings;
 use super::growth::{self, Growth, Remedy};
-use crate::analysis::impact::{Downtime, LostWrites, PlaceImpact};
+use crate::analysis::impact::{Downtime, PlaceImpact};
 use crate::analysis::words::enumerate;
 use crate::shared::finished::FinishedRun;
 
@@ -26,8 +30,9 @@ struct OverviewFigure {
     /// The use of a registry to which the figure matters.
     topic: &'static str,
     title: &'static str,
-    /// Exactly what is measured.
+    /// The exact definition of what is measured.
     rule: &'static str,
+    /// The event that can end the harm while its fault continues.
     remedy: Remedy,
     /// Returns `None` if the system or the run cannot provide the figure.
     measure: fn(&FinishedRun, &Findings) -> Option<OverviewCell>,
@@ -38,7 +43,7 @@ pub(super) struct OverviewRow {
     pub topic: &'static str,
     pub title: &'static str,
     rule: &'static str,
-    /// In the order of the systems.
+    /// A cell for each system, in the order of the runs.
     pub cells: Vec<Option<OverviewCell>>,
 }
 
@@ -48,7 +53,7 @@ pub(super) struct OverviewCell {
     pub rating: Rating,
     /// `None` if the harm did not last until a heal.
     pub mark: Option<Growth>,
-    /// When the harm happened, in milliseconds of the run.
+    /// The time of the harm, in milliseconds of the run.
     #[serde(skip)]
     period: Range<f64>,
     /// The length of an outage that would be equally bad.
@@ -59,10 +64,55 @@ pub(super) struct OverviewCell {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Rating {
+    /// The harm did not happen, or was no worse than it is without a fault.
     Spared,
     Affected,
     /// Another system did clearly better.
     Worse,
+}
+
+/// Measures all systems, and leaves out the figures that none of them has.
+pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
+    let mut rows = Vec::new();
+    for figure in FIGURES {
+        let mut cells: Vec<_> =
+            checked.runs().map(|(run, found)| marked_cell(&figure, run, found)).collect();
+        if cells.iter().all(Option::is_none) {
+            continue;
+        }
+
+        rate_against_best(&mut cells);
+        let OverviewFigure { topic, title, rule, .. } = figure;
+        rows.push(OverviewRow { topic, title, rule, cells });
+    }
+    rows
+}
+
+fn marked_cell(
+    figure: &OverviewFigure,
+    run: &FinishedRun,
+    found: &Findings,
+) -> Option<OverviewCell> {
+    let mut cell = (figure.measure)(run, found)?;
+    if run.early_end().is_some() {
+        cell.mark = Some(Growth::EndedEarly);
+    } else if cell.mark.is_none() && cell.rating != Rating::Spared {
+        cell.mark = growth::mark(run, found, &cell.period, figure.remedy);
+    }
+    Some(cell)
+}
+
+/// Rates each cell of a row that is clearly worse than the best one as [`Rating::Worse`].
+fn rate_against_best(cells: &mut [Option<OverviewCell>]) {
+    // A system that crashed before the harm could happen must not set the standard.
+    let complete = cells.iter().flatten().filter(|cell| cell.mark != Some(Growth::EndedEarly));
+    let best_ms = complete.map(|cell| cell.severity_ms).fold(f64::INFINITY, f64::min);
+
+    for cell in cells.iter_mut().flatten() {
+        if cell.severity_ms >= best_ms + CLEAR_DIFFERENCE_MS {
+            cell.rating = Rating::Worse;
+        }
+    }
 }
 
 const FIGURES: [OverviewFigure; 8] = [
@@ -73,18 +123,7 @@ const FIGURES: [OverviewFigure; 8] = [
             it. A holder works until the Rust client tells it to stop, which in cp is at its \
             deadline at the latest. Two did so for this long.",
         remedy: Remedy::Nothing,
-        measure: |run, found| {
-            let period = longest_period(&found.lock.as_ref()?.held_twice);
-            if period.is_empty() && growth::may_hide_second_holder(run, found) {
-                return Some(OverviewCell {
-                    text: "not yet".to_owned(),
-                    rating: Rating::Affected,
-                    mark: Some(Growth::WouldGrow),
-                    ..never()
-                });
-            }
-            Some(split_brain(period))
-        },
+        measure: second_holder,
     },
     OverviewFigure {
         topic: "Locks",
@@ -92,10 +131,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "Clients at different servers register the same names. A name had two owners for \
             this long.",
         remedy: Remedy::Nothing,
-        measure: |_, found| {
-            let periods = found.duplicates.acknowledged().map(|it| it.from_ms..it.to_ms);
-            found.has_names().then(|| split_brain(longest(periods).unwrap_or_default()))
-        },
+        measure: |_, found| two_owners(found),
     },
     OverviewFigure {
         topic: "Locks",
@@ -103,7 +139,7 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "No candidate anywhere held a lock with a lease that it could rely on. In ap, a \
             holder may choose to work on without one.",
         remedy: Remedy::Takeover,
-        measure: |_, found| Some(period_cell(longest_period(&found.lock.as_ref()?.vacant))),
+        measure: |_, found| vacant_lock(found),
     },
     OverviewFigure {
         topic: "Discovery",
@@ -113,7 +149,7 @@ const FIGURES: [OverviewFigure; 8] = [
         remedy: Remedy::Election,
         measure: |_, found| {
             let cell = worst_place(found, |place| &place.new_service_invisible)?;
-            Some(spared_below(ORDINARY_DELAY_MS, cell))
+            Some(cell.spared_below(ORDINARY_DELAY_MS))
         },
     },
     OverviewFigure {
@@ -125,7 +161,7 @@ const FIGURES: [OverviewFigure; 8] = [
         remedy: Remedy::Expiry,
         measure: |_, found| {
             let cell = worst_place(found, |place| &place.dead_listed)?;
-            Some(spared_below(found.ttl_ms? as f64 + ORDINARY_DELAY_MS, cell))
+            Some(cell.spared_below(found.ttl_ms? as f64 + ORDINARY_DELAY_MS))
         },
     },
     OverviewFigure {
@@ -151,58 +187,60 @@ const FIGURES: [OverviewFigure; 8] = [
         rule: "An entry without a lease was gone at the end, although no request had deleted it. \
             “In conflicts” means that each had lost to another owner of its name.",
         remedy: Remedy::Nothing,
-        measure: |_, found| {
-            let text = match found.lost_writes()? {
-                LostWrites { count: 0, .. } => return Some(never()),
-                lost if lost.count == lost.in_conflicts => "in conflicts",
-                _ => "yes",
-            };
-            Some(OverviewCell {
-                text: text.to_owned(),
-                rating: Rating::Affected,
-                severity_ms: CLEAR_DIFFERENCE_MS,
-                ..never()
-            })
-        },
+        measure: |_, found| lost_writes(found),
     },
 ];
 
-fn never() -> OverviewCell {
-    OverviewCell {
-        text: "never".to_owned(),
-        rating: Rating::Spared,
-        mark: None,
-        period: Range::default(),
-        severity_ms: 0.0,
+fn second_holder(run: &FinishedRun, found: &Findings) -> Option<OverviewCell> {
+    let period = longest_period(&found.lock.as_ref()?.held_twice);
+
+    // "Never" would be misleading if the partitions were merely too short.
+    if period.is_empty() && growth::may_hide_second_holder(run, found) {
+        return Some(OverviewCell {
+            text: "not yet".to_owned(),
+            rating: Rating::Affected,
+            mark: Some(Growth::WouldGrow),
+            ..OverviewCell::never()
+        });
     }
+    Some(OverviewCell::of_split_brain(period))
 }
 
-fn period_cell(period: Range<f64>) -> OverviewCell {
-    if period.is_empty() {
-        return never();
+fn two_owners(found: &Findings) -> Option<OverviewCell> {
+    if !found.has_names() {
+        return None;
     }
-    let severity_ms = period.end - period.start;
-    OverviewCell {
-        text: duration(severity_ms),
+    let periods = found.duplicates.acknowledged().map(|period| period.from_ms..period.to_ms);
+    Some(OverviewCell::of_split_brain(longest(periods).unwrap_or_default()))
+}
+
+fn vacant_lock(found: &Findings) -> Option<OverviewCell> {
+    let lock = found.lock.as_ref()?;
+    Some(OverviewCell::of_period(longest_period(&lock.vacant)))
+}
+
+fn lost_writes(found: &Findings) -> Option<OverviewCell> {
+    let lost = found.lost_writes()?;
+    if lost.count == 0 {
+        return Some(OverviewCell::never());
+    }
+
+    let text = if lost.count == lost.in_conflicts { "in conflicts" } else { "yes" };
+    Some(OverviewCell {
+        text: text.to_owned(),
         rating: Rating::Affected,
-        mark: None,
-        period,
-        severity_ms,
-    }
+        severity_ms: CLEAR_DIFFERENCE_MS,
+        ..OverviewCell::never()
+    })
 }
 
-/// Returns the cell of a period that is clearly worse than none, however short it is.
-fn split_brain(period: Range<f64>) -> OverviewCell {
-    if period.is_empty() {
-        return never();
-    }
-    let cell = period_cell(period);
-    OverviewCell { severity_ms: cell.severity_ms + CLEAR_DIFFERENCE_MS, ..cell }
-}
-
-fn spared_below(ordinary_ms: f64, cell: OverviewCell) -> OverviewCell {
-    let rating = if cell.severity_ms < ordinary_ms { Rating::Spared } else { Rating::Affected };
-    OverviewCell { rating, ..cell }
+/// Returns the cell of the region or side that had the longest period of a harm.
+fn worst_place(
+    found: &Findings,
+    downtime_of: fn(&PlaceImpact) -> &Option<Downtime>,
+) -> Option<OverviewCell> {
+    let periods = found.impact.iter().flat_map(downtime_of).map(longest_period);
+    longest(periods).map(OverviewCell::of_period)
 }
 
 fn longest_period(time: &Downtime) -> Range<f64> {
@@ -213,100 +251,112 @@ fn longest(periods: impl Iterator<Item = Range<f64>>) -> Option<Range<f64>> {
     periods.max_by(|one, other| (one.end - one.start).total_cmp(&(other.end - other.start)))
 }
 
-fn worst_place(
-    found: &Findings,
-    of: fn(&PlaceImpact) -> &Option<Downtime>,
-) -> Option<OverviewCell> {
-    longest(found.impact.iter().flat_map(of).map(longest_period)).map(period_cell)
-}
-
-/// Measures all systems, and leaves out the figures that none of them has.
-pub(super) fn rows(checked: &CheckedRuns) -> Vec<OverviewRow> {
-    let mut rows = Vec::new();
-    for OverviewFigure { topic, title, rule, remedy, measure } in FIGURES {
-        let cell = |(run, found)| {
-            let mut cell = measure(run, found)?;
-            if run.early_end().is_some() {
-                cell.mark = Some(Growth::EndedEarly);
-            } else if cell.mark.is_none() && cell.rating != Rating::Spared {
-                cell.mark = growth::mark(run, found, &cell.period, remedy);
-            }
-            Some(cell)
-        };
-        let mut cells = Vec::from_iter(checked.set.runs.iter().zip(&checked.findings).map(cell));
-        if cells.iter().all(Option::is_none) {
-            continue;
+impl OverviewCell {
+    fn never() -> Self {
+        Self {
+            text: "never".to_owned(),
+            rating: Rating::Spared,
+            mark: None,
+            period: Range::default(),
+            severity_ms: 0.0,
         }
-
-        // A system that crashed before the harm could happen must not set the standard.
-        let complete = cells.iter().flatten().filter(|cell| cell.mark != Some(Growth::EndedEarly));
-        let best_ms = complete.map(|cell| cell.severity_ms).fold(f64::INFINITY, f64::min);
-        for cell in cells.iter_mut().flatten() {
-            if cell.severity_ms >= best_ms + CLEAR_DIFFERENCE_MS {
-                cell.rating = Rating::Worse;
-            }
-        }
-        rows.push(OverviewRow { topic, title, rule, cells });
     }
-    rows
+
+    fn of_period(period: Range<f64>) -> Self {
+        if period.is_empty() {
+            return Self::never();
+        }
+        let severity_ms = period.end - period.start;
+        Self {
+            text: duration(severity_ms),
+            rating: Rating::Affected,
+            mark: None,
+            period,
+            severity_ms,
+        }
+    }
+
+    /// Returns the cell of a period that is clearly worse than none, however short it is.
+    fn of_split_brain(period: Range<f64>) -> Self {
+        if period.is_empty() {
+            return Self::never();
+        }
+        let cell = Self::of_period(period);
+        Self { severity_ms: cell.severity_ms + CLEAR_DIFFERENCE_MS, ..cell }
+    }
+
+    /// Rates the cell as spared if it is below the time that is needed even without a fault.
+    fn spared_below(self, ordinary_ms: f64) -> Self {
+        let rating = if self.severity_ms < ordinary_ms { Rating::Spared } else { Rating::Affected };
+        Self { rating, ..self }
+    }
 }
 
 /// Explains the marks, says whose figures the table has, and names the first leaders, on which the
 /// figures depend.
 pub(super) fn caption(checked: &CheckedRuns) -> String {
-    let mut caption = explain_marks(checked);
+    let mut sentences = explain_marks(checked);
 
-    let ttl = checked.findings.iter().find_map(|found| found.ttl_ms);
-    let ttl = ttl.map(|ms| format!(", with a TTL of {}", duration(ms as f64))).unwrap_or_default();
-    caption += &format!(
+    let ttl = match checked.findings.iter().find_map(|found| found.ttl_ms) {
+        Some(ttl_ms) => format!(", with a TTL of {}", duration(ttl_ms as f64)),
+        None => String::new(),
+    };
+    sentences.push(format!(
         "Each time is the longest for any client that fails over to the servers on its side{ttl}."
-    );
+    ));
+    sentences.extend(name_first_leaders(checked));
 
-    let mut positions = Vec::new();
-    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-        let place = |node: NodeId| match run.header.regions.of(node) {
-            Some(region) => format!("{} in {}", run.server_name(node), region.name),
-            None => run.server_name(node),
-        };
-        if let Some(leader) = found.first_leader {
-            positions.push(format!("the leader of {} was {}", found.system, place(leader)));
-        }
+    // Only the runs of Quorate have applications, and only those have a TTL.
+    let systems = checked.findings.len();
+    let with_applications = checked.findings.iter().filter(|found| found.ttl_ms.is_some()).count();
+    if 0 < with_applications && with_applications < systems {
+        sentences.push("Only Quorate’s times include the failover of a real client.".to_owned());
     }
-    if !positions.is_empty() {
-        caption += &format!(" At first, {}.", enumerate(&positions));
+    if systems > 1 {
+        sentences.push("▲ marks a clearly worse result.".to_owned());
     }
-    let has_applications = |found: &Findings| found.ttl_ms.is_some();
-    if checked.findings.iter().any(has_applications)
-        && !checked.findings.iter().all(has_applications)
-    {
-        caption += " Only Quorate’s times include the failover of a real client.";
-    }
-    if checked.findings.len() > 1 {
-        caption += " ▲ marks a clearly worse result.";
-    }
-    caption
+    sentences.join(" ")
 }
 
-/// Returns a sentence for each kind of mark in the table, each followed by a space.
-fn explain_marks(checked: &CheckedRuns) -> String {
-    let mut text = String::new();
+/// Returns a sentence for each kind of mark in the table.
+fn explain_marks(checked: &CheckedRuns) -> Vec<String> {
+    let mut sentences = Vec::new();
     for run in &checked.set.runs {
         if let Some(reason) = run.early_end() {
-            text += &format!("The run of {} ended early ({reason}). ", run.header.system);
+            sentences.push(format!("The run of {} ended early ({reason}).", run.header.system));
         }
     }
 
     let cells = rows(checked).into_iter().flat_map(|row| row.cells).flatten();
-    let marks = Vec::from_iter(cells.filter_map(|cell| cell.mark));
+    let marks: Vec<Growth> = cells.filter_map(|cell| cell.mark).collect();
     if marks.contains(&Growth::UntilHeal) || marks.contains(&Growth::PastHeal) {
-        text += "A harm that lasts until the heal grows with the fault. ";
+        sentences.push("A harm that lasts until the heal grows with the fault.".to_owned());
     }
     if marks.contains(&Growth::WouldGrow) || marks.contains(&Growth::WouldNotGrow) {
-        text += "“Would” is a prediction for a longer partition, and was not measured. ";
+        let sentence = "“Would” is a prediction for a longer partition, and was not measured.";
+        sentences.push(sentence.to_owned());
     }
     if marks.contains(&Growth::Unknown) {
-        text +=
-            "Where the fault was too short, only a longer one can show whether the harm grows. ";
+        let sentence =
+            "Where the fault was too short, only a longer one can show whether the harm grows.";
+        sentences.push(sentence.to_owned());
     }
-    text
+    sentences
+}
+
+fn name_first_leaders(checked: &CheckedRuns) -> Option<String> {
+    let mut clauses = Vec::new();
+    for (run, found) in checked.runs() {
+        let Some(leader) = found.first_leader else { continue };
+        let mut clause = format!("the leader of {} was {}", found.system, run.server_name(leader));
+        if let Some(region) = run.header.regions.of(leader) {
+            clause += &format!(" in {}", region.name);
+        }
+        clauses.push(clause);
+    }
+
+    if clauses.is_empty() {
+        return None;
+    }
+    Some(format!("At first, {}.", enumerate(&clauses)))
 }

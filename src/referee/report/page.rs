@@ -1,32 +1,36 @@
-//! Builds the self-contained HTML page, and limits the size of its data for long runs.
+//! Builds `index.html`, a single file that loads nothing else.
+//!
+//! The page is a template into which the styles, one script and the data are inserted. The data is
+//! a [`Page`] as JSON, and the script draws everything from it, so the scripts in `assets/` depend
+//! on the names of its fields. A long run has more details than a page should hold. The largest
+//! parts of the data therefore have limits, which the systems share equally.
 
 use std::io;
 
-use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::about::about;
 use super::anomalies::{self, Anomalies};
+use super::arrays::serialize_as_array;
 use super::diagnosis::Problem;
 use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
+use super::group_rows::{self, GroupRows};
+use super::name_rows::{self, NameRows, TwoOwners};
 use super::opening::Opening;
 use super::overview::{self, OverviewRow};
-use super::rows::{self, GroupRows, NameRows};
-use super::{CheckedRuns, figures, impact, prose};
+use super::series::{self, DivergenceStep, HealMark, LatencyPoint, Leadership, Silence, ViewGap};
+use super::{CheckedRuns, figures, impact, name_choice, prose};
 use crate::analysis::availability::{self, Second};
-use crate::analysis::convergence::Point;
-use crate::analysis::faults::{Span, ms};
-use crate::analysis::member_lists::{self, MemberDisagreement};
-use crate::analysis::ops::ClientOp;
+use crate::analysis::faults::ms;
+use crate::analysis::member_lists::MemberDisagreement;
 use crate::analysis::timeline::Timeline;
-use crate::analysis::{connectivity, latency, outages, spans};
 use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict};
 use crate::shared::deployment::Regions;
 use crate::shared::facts::{Fact, FactKind};
-use crate::shared::finished::{FinishedRun, SkippedSystem};
+use crate::shared::finished::SkippedSystem;
 
-const PAGE: &str = include_str!("assets/page.html");
+const TEMPLATE: &str = include_str!("assets/page.html");
 const STYLE: &str = include_str!("assets/page.css");
 /// Each module imports only from those before it, so this is also the order in which to read them.
 const MODULES: &[&str] = &[
@@ -34,39 +38,48 @@ const MODULES: &[&str] = &[
     quorate_web::FORMAT,
     quorate_web::TIMELINE,
     include_str!("assets/data.js"),
-    include_str!("assets/first_screen.js"),
+    include_str!("assets/widgets.js"),
+    include_str!("assets/summary.js"),
+    include_str!("assets/selection.js"),
+    include_str!("assets/server_bars.js"),
+    include_str!("assets/server_rows.js"),
+    include_str!("assets/ownership.js"),
     include_str!("assets/problems.js"),
+    include_str!("assets/edn.js"),
     include_str!("assets/anomalies.js"),
     include_str!("assets/verdicts.js"),
     include_str!("assets/chart_frame.js"),
-    include_str!("assets/charts.js"),
+    include_str!("assets/chart_pointer.js"),
+    include_str!("assets/fault_charts.js"),
     include_str!("assets/group_chart.js"),
+    include_str!("assets/request_charts.js"),
+    include_str!("assets/divergence_chart.js"),
     include_str!("assets/main.js"),
 ];
+
+/// Maximum total size of the operations that anomalies cite, across all systems.
+const CALLS_BYTES_MAX: usize = 1_500_000;
+/// Maximum number of marks in the timelines of all names and systems, at about 30 bytes each.
+const MARKS_MAX: usize = 60_000;
+/// Maximum number of stretches in the charts of all groups and systems, at about 20 bytes each.
+const STRETCHES_MAX: usize = 15_000;
 
 pub(super) fn html(checked: &CheckedRuns) -> io::Result<String> {
     // Users choose the names, and `</script` or `<!--` would end the data early.
     let data = serde_json::to_string(&page_data(checked))?.replace('<', "\\u003c");
-    // The data comes last, so that nothing is replaced inside it.
-    let frame = PAGE.replacen("/*STYLE*/", &[quorate_web::STYLE, STYLE].concat(), 1).replacen(
-        "/*SCRIPT*/",
-        &quorate_web::bundle(MODULES),
-        1,
-    );
-    let (before, after) = frame
-        .split_once("/*DATA*/")
-        .ok_or_else(|| io::Error::other("the page has no place for data"))?;
+
+    let style = [quorate_web::STYLE, STYLE].concat();
+    let script = quorate_web::bundle(MODULES);
+    let page = TEMPLATE.replacen("/*STYLE*/", &style, 1).replacen("/*SCRIPT*/", &script, 1);
+
+    // The data is inserted last, so that nothing is replaced inside it.
+    let Some((before, after)) = page.split_once("/*DATA*/") else {
+        return Err(io::Error::other("the page has no place for data"));
+    };
     Ok([before, &data, after].concat())
 }
 
-/// Maximum total size of the operations that anomalies cite, across all systems.
-const CALLS_BYTES_MAX: usize = 1_500_000;
-/// The timeline shows only outages that last longer than this.
-const SILENT_NS: u64 = 400_000_000;
-/// Maximum number of points in the divergence chart. Longer series are downsampled to the worst
-/// point of each interval.
-const STEPS_MAX: usize = 1_500;
-
+/// The data of the whole page, which the scripts know as `report`.
 #[derive(Serialize)]
 struct Page<'a> {
     version: &'a str,
@@ -82,16 +95,28 @@ struct Page<'a> {
     end: f64,
     facts: &'a [Fact],
     skipped: &'a [SkippedSystem],
-    /// Ids and titles of guarantees, in the order of the verdict's rows.
+    /// Ids and titles of guarantees, in the order of the table of guarantees.
     rows: Vec<(GuaranteeId, &'a str)>,
+    /// Figures with a value for each region or side.
     place_figures: Vec<FigureRow>,
+    /// Figures with one value for the whole run.
     figures: Vec<FigureRow>,
-    /// Names that the timeline offers, and whether each was contested.
-    names: Vec<(&'a str, bool)>,
+    /// Names that the timeline offers.
+    names: Vec<OfferedName<'a>>,
+    /// Groups that the group chart offers.
     groups: Vec<&'a str>,
     systems: Vec<System<'a>>,
 }
 
+struct OfferedName<'a> {
+    name: &'a str,
+    /// True if the name had two owners or a conflict record in any run.
+    is_contested: bool,
+}
+
+serialize_as_array!(OfferedName<'_>: name, is_contested);
+
+/// The data of one system's run.
 #[derive(Serialize)]
 struct System<'a> {
     name: &'a str,
@@ -102,6 +127,7 @@ struct System<'a> {
     /// The servers' views of the name in the first problem's counterexample, if there are any.
     counterexample_rows: Option<NameRows<'a>>,
     claims: &'static str,
+    /// The number of guarantees with each verdict, as text.
     kept: String,
     headline: String,
     notes: Vec<String>,
@@ -112,22 +138,19 @@ struct System<'a> {
     #[serde(rename = "promises")]
     guarantees: &'a [CheckedGuarantee],
     faults: &'a [FaultFound],
+    /// The start and end of each stall of the machine, in milliseconds.
     stalls: &'a [(f64, f64)],
-    /// Periods in which a node reported itself as the leader: node, start, end.
-    leaders: Vec<(NodeId, f64, f64)>,
+    leaders: Vec<Leadership>,
     /// Periods in which no request was served, for each node in the order of `nodes`.
     silent: Vec<Vec<Silence>>,
     /// Like `silent`, but only for writes.
     blocked: Vec<Vec<Silence>>,
     /// Periods in which a node was running but was not observed, in the order of `nodes`.
-    unobserved: Vec<Vec<(f64, f64)>>,
+    unobserved: Vec<Vec<ViewGap>>,
     availability: Vec<Second>,
-    /// For each second: p50, p99 and the slowest, in milliseconds.
-    latency: Vec<Option<(f64, f64, f64)>>,
-    /// Time, distinct views, differing keys.
-    divergence: Vec<(f64, usize, usize)>,
-    /// When each fault was healed, and how long the nodes then took to converge.
-    heals: Vec<(f64, Option<f64>)>,
+    latency: Vec<Option<LatencyPoint>>,
+    divergence: Vec<DivergenceStep>,
+    heals: Vec<HealMark>,
     names: Vec<NameRows<'a>>,
     groups: Vec<GroupRows<'a>>,
     /// Disagreements about the members of `Page::groups`. `None` if the system has no groups.
@@ -139,27 +162,28 @@ struct System<'a> {
     facts: &'a [Fact],
 }
 
-/// A period in which a node was running but served no request.
-#[derive(Serialize)]
-struct Silence {
-    from: f64,
-    to: f64,
-    /// A summary of how the requests failed.
-    calls: String,
+/// The choices that apply to every system, so that the page compares like with like.
+struct Selection<'a> {
+    names: Vec<&'a str>,
+    groups: Vec<&'a str>,
+    /// Number of systems that share the size limits.
+    systems: usize,
 }
 
 fn page_data(checked: &CheckedRuns) -> Page<'_> {
     let set = &checked.set;
-    let timelines: Vec<(Timeline, &Findings)> =
-        set.runs.iter().map(Timeline::of).zip(&checked.findings).collect();
-    let wanted = rows::choose_names(&timelines);
-    let groups = rows::choose_groups(timelines.iter().map(|(timeline, _)| timeline));
-    let contested = |name: &str| {
-        checked.findings.iter().any(|found| {
-            found.conflicts.list.iter().any(|record| record.name == name)
-                || found.duplicates.list.iter().any(|dup| dup.name == name)
-        })
+    let timelines: Vec<Timeline> = set.runs.iter().map(Timeline::of).collect();
+    let selection = Selection {
+        names: name_choice::choose_names(&timelines, &checked.findings),
+        groups: group_rows::choose_groups(&timelines),
+        systems: set.runs.len(),
     };
+
+    let mut systems = Vec::new();
+    for (timeline, found) in timelines.iter().zip(&checked.findings) {
+        systems.push(system_data(timeline, found, &selection));
+    }
+
     Page {
         version: &set.version,
         seed: set.seed,
@@ -170,166 +194,120 @@ fn page_data(checked: &CheckedRuns) -> Page<'_> {
         caption: overview::caption(checked),
         advice: prose::advice(set),
         caveat: set.caveat(),
-        end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
+        end: timelines.iter().map(|timeline| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,
-        rows: titles(checked),
+        rows: guarantee_titles(checked),
         place_figures: impact::rows(checked),
         figures: figures::rows(checked),
-        names: wanted.iter().map(|name| (*name, contested(name))).collect(),
-        systems: set
-            .runs
-            .iter()
-            .zip(&timelines)
-            .map(|(run, (timeline, found))| {
-                system(run, timeline, found, &wanted, &groups, set.runs.len())
-            })
-            .collect(),
-        groups,
+        names: selection.names.iter().map(|name| offer_name(checked, name)).collect(),
+        groups: selection.groups,
+        systems,
     }
 }
 
-fn system<'a>(
-    run: &'a FinishedRun,
+fn system_data<'a>(
     timeline: &Timeline<'a>,
     found: &'a Findings,
-    wanted: &[&'a str],
-    groups: &[&'a str],
-    systems: usize,
+    selection: &Selection<'a>,
 ) -> System<'a> {
-    let two_owners = rows::number_two_owners(found);
-    let key = found.problems.first().map(|problem| problem.counterexample.key.as_str());
-    let viewed_name = key.filter(|key| !timeline.showing(key).is_empty());
+    let Selection { names, groups, systems } = selection;
+    let run = timeline.run;
+    let two_owners = name_rows::number_two_owners(found);
+
+    // These three have a list of periods for each node.
+    let mut silent = Vec::new();
+    let mut blocked = Vec::new();
+    let mut unobserved = Vec::new();
+    for &node in &run.header.nodes {
+        silent.push(series::silences(timeline, node, |_| true));
+        blocked.push(series::silences(timeline, node, availability::is_write));
+        unobserved.push(series::view_gaps(timeline, node));
+    }
+
     System {
         name: &found.system,
         about: run.fact(FactKind::About).unwrap_or(about(&found.system)),
         decides: found.decides,
         verdict: found.verdict,
         problems: &found.problems,
-        counterexample_rows: viewed_name
-            .map(|name| rows::rows_of(timeline, found, name, &two_owners)),
+        counterexample_rows: counterexample_rows(timeline, found, &two_owners),
+
         claims: prose::claims(run),
         kept: prose::guarantee_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
+
         nodes: &run.header.nodes,
         regions: &run.header.regions,
         server_names: run.header.nodes.iter().map(|node| run.server_name(*node)).collect(),
         guarantees: &found.guarantees,
         faults: &found.faults,
         stalls: &found.stalls_ms,
-        leaders: leaders(timeline),
-        silent: run.header.nodes.iter().map(|node| silent(timeline, *node, |_| true)).collect(),
-        blocked: run
-            .header
-            .nodes
-            .iter()
-            .map(|node| silent(timeline, *node, availability::is_write))
-            .collect(),
-        unobserved: run.header.nodes.iter().map(|node| unobserved(timeline, *node)).collect(),
+        leaders: series::leaders(timeline),
+        silent,
+        blocked,
+        unobserved,
+
         availability: availability::by_second(timeline),
-        latency: latency::by_second(timeline)
-            .into_iter()
-            .map(|second| second.map(|it| (it.p50_ms, it.p99_ms, it.max_ms)))
-            .collect(),
-        divergence: divergence(&found.convergence.divergence),
-        heals: found
-            .convergence
-            .heals
-            .iter()
-            .map(|heal| (heal.at_ms, heal.agreed_after_ms))
-            .collect(),
-        names: rows::name_rows(timeline, found, wanted, &two_owners, rows::MARKS_MAX / systems),
-        groups: rows::group_rows(timeline, groups, rows::STRETCHES_MAX / systems),
-        disagreements: (found.member_disagreements.as_ref()).map(|all| {
-            all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()
-        }),
+        latency: series::latencies(timeline),
+        divergence: series::divergence(found),
+        heals: series::heals(found),
+
+        names: name_rows::of_names(timeline, found, names, &two_owners, MARKS_MAX / systems),
+        groups: group_rows::of_groups(timeline, groups, STRETCHES_MAX / systems),
+        disagreements: disagreements_about(found, groups),
         serves_no_old_list: found.serves_no_old_list(),
         has_views: run.capabilities.views,
         is_broadcast: found.is_broadcast,
-        anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
+        anomalies: anomalies::list(timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }
 }
 
-/// Returns the id and title of every guarantee that any system was checked for.
-fn titles(checked: &CheckedRuns) -> Vec<(GuaranteeId, &'static str)> {
+fn offer_name<'a>(checked: &CheckedRuns, name: &'a str) -> OfferedName<'a> {
+    let is_contested = checked.findings.iter().any(|found| {
+        found.conflicts.list.iter().any(|record| record.name == name)
+            || found.duplicates.list.iter().any(|duplicate| duplicate.name == name)
+    });
+    OfferedName { name, is_contested }
+}
+
+fn counterexample_rows<'a>(
+    timeline: &Timeline<'a>,
+    found: &'a Findings,
+    two_owners: &[TwoOwners<'a>],
+) -> Option<NameRows<'a>> {
+    let key = &found.problems.first()?.counterexample.key;
+    if timeline.showing(key).is_empty() {
+        return None;
+    }
+    Some(NameRows::of(timeline, found, key, two_owners))
+}
+
+fn disagreements_about<'a>(
+    found: &'a Findings,
+    groups: &[&str],
+) -> Option<Vec<&'a MemberDisagreement>> {
+    let periods = found.member_disagreements.as_ref()?;
+    Some(periods.iter().filter(|period| groups.contains(&period.group.as_str())).collect())
+}
+
+/// Returns the id and title of every guarantee that any system was checked for. A guarantee that
+/// earlier systems lack is inserted after its predecessor: `a, c` and `a, b, c` give `a, b, c`.
+fn guarantee_titles(checked: &CheckedRuns) -> Vec<(GuaranteeId, &'static str)> {
     let mut titles: Vec<(GuaranteeId, &'static str)> = Vec::new();
     for found in &checked.findings {
-        let mut after = 0;
+        let mut insert_at = 0;
         for guarantee in &found.guarantees {
             match titles.iter().position(|(id, _)| *id == guarantee.id) {
-                Some(at) => after = at + 1,
+                Some(index) => insert_at = index + 1,
                 None => {
-                    titles.insert(after, (guarantee.id, guarantee.title));
-                    after += 1;
+                    titles.insert(insert_at, (guarantee.id, guarantee.title));
+                    insert_at += 1;
                 }
             }
         }
     }
     titles
-}
-
-/// Returns the points at which the divergence changes, downsampled to the worst of each interval if
-/// there are too many.
-fn divergence(points: &[Point]) -> Vec<(f64, usize, usize)> {
-    let mut changes: Vec<(f64, usize, usize)> = Vec::new();
-    for point in points {
-        if changes
-            .last()
-            .is_none_or(|last| (last.1, last.2) != (point.distinct_views, point.differing_keys))
-        {
-            changes.push((point.at_ms, point.distinct_views, point.differing_keys));
-        }
-    }
-    let stretch = changes.len().div_ceil(STEPS_MAX).max(1);
-    let worst = |of: &[(f64, usize, usize)]| {
-        of.iter().copied().max_by_key(|(_, views, keys)| (*views, *keys))
-    };
-    let mut steps: Vec<_> = changes.chunks(stretch).filter_map(worst).collect();
-    steps.extend(points.last().map(|last| (last.at_ms, last.distinct_views, last.differing_keys)));
-    steps
-}
-
-/// Returns the periods in which a node reported itself as the leader in every view. An overlap
-/// therefore means that two nodes did so at the same time.
-fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
-    let mut list = Vec::new();
-    for node in &timeline.run.header.nodes {
-        for views in member_lists::unbroken_views(timeline, *node) {
-            let spans = member_lists::spans_where(&views, |seen| seen.view.leader == Some(*node));
-            list.extend(spans.iter().map(|span| (*node, ms(span.from), ms(span.to))));
-        }
-    }
-    list.sort_by(|a, b| a.1.total_cmp(&b.1));
-    list
-}
-
-/// Returns the periods in which a running node served none of the chosen requests.
-fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
-    let stopped = connectivity::stopped(timeline, node);
-    let mut silences = Vec::new();
-    for outage in outages::find(timeline, node, is_chosen) {
-        let running = spans::difference(&[outage.span], &stopped);
-        silences.extend(running.iter().filter(|span| span.len() > SILENT_NS).map(|span| Silence {
-            from: ms(span.from),
-            to: ms(span.to),
-            calls: figures::failures(outage.requests),
-        }));
-    }
-    silences
-}
-
-/// Returns the gaps in a running node's views, which must not look as if a name had no owner.
-fn unobserved(timeline: &Timeline, node: NodeId) -> Vec<(f64, f64)> {
-    let views = timeline.views.iter().filter(|seen| seen.node == node);
-    let gaps =
-        views.clone().zip(views.skip(1)).map(|(last, next)| Span { from: last.at, to: next.at });
-    let gaps: Vec<Span> = gaps.filter(|gap| gap.len() > member_lists::GAP_NS).collect();
-    let running = spans::difference(&gaps, &connectivity::stopped(timeline, node));
-    running
-        .iter()
-        .filter(|gap| gap.len() > SILENT_NS)
-        .map(|gap| (ms(gap.from), ms(gap.to)))
-        .collect()
 }
