@@ -8,7 +8,7 @@ import { notMeasuredCell, systemsHead, withNoBreakUnits } from "./widgets.js";
 export function showSummary() {
   const { faults, systems } = report.opening;
   document.title = `Quorate: ${faults}`;
-  byId("opening").replaceChildren(faults, ...systems.map(behaviourSentence));
+  byId("opening").replaceChildren(withNoBreakUnits(faults), ...systems.map(behaviourSentence));
 
   byId("impact").append(systemsHead(), html("tbody", {}, ...report.overview.map(overviewRow)));
   byId("impact-caption").textContent = withNoBreakUnits(report.caption);
