@@ -4,8 +4,9 @@
 //! expire on the partitioned node, and it lists an empty group although all members are running.
 //! The node cannot prevent that, but it can warn its clients by calling itself *unsure*.
 //!
-//! A node is unsure while it is starting, paused or without a majority. It stays unsure for another
-//! 10 s, in which the live clients return and register again:
+//! A node is unsure while it is starting, paused or without a majority. Here, a peer counts towards
+//! that majority if it is alive and confirms this node's operations. The node stays unsure for
+//! another 10 s, in which the live clients return and register again:
 //!
 //! ```text
 //!  majority lost         majority regained         10 s later
@@ -35,7 +36,7 @@ pub struct Certainty {
     updated_ms: u64,
     /// True if clients could use the node at the last update.
     is_serving: bool,
-    /// True if more than half of the voters were alive at the last update.
+    /// True if the node had a majority at the last update.
     has_majority: bool,
     /// True if this process has received the state of a sure peer.
     has_sure_state: bool,

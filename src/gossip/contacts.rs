@@ -40,6 +40,9 @@ use crate::window::SendWindow;
 
 /// Maximum number of incarnations accumulated in one peer's version vector.
 const APPLIED_INCARNATIONS_MAX: usize = 100_000;
+/// A peer that responds to pings is *stuck* if it has confirmed none of this node's pushes for a
+/// round trip plus this time. That leaves a client with a TTL of 10 s time to move its lease.
+const STUCK_AFTER_MS: u64 = 3_000;
 
 /// The liveness of a process, as one node sees it (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -118,9 +121,9 @@ pub struct PeerReport {
     pub at_ms: u64,
 }
 
-/// A number of voters, and how many of them are alive.
+/// A number of voters, and how many of them meet some condition.
 struct VoterCount {
-    alive: usize,
+    matching: usize,
     total: usize,
 }
 
@@ -159,6 +162,17 @@ impl Peer {
 
     fn responds_directly(&self, now: Now) -> bool {
         self.responded_ms.is_some_and(|responded_ms| now.ms < responded_ms + DOWN_AFTER_MS)
+    }
+
+    fn is_alive(&self) -> bool {
+        self.liveness == Liveness::Alive
+    }
+
+    /// Returns whether this node's operations have stopped reaching the peer, as they do on a link
+    /// that loses large packets. Such a peer keeps going down and coming back, as its connections
+    /// are replaced, so only a confirmation clears it.
+    fn is_stuck(&self, now: Now) -> bool {
+        self.progress.has_waited(self.window.round_trip_ms() + STUCK_AFTER_MS, now)
     }
 
     /// Returns the peer's incarnation, unless the peer is down.
@@ -278,19 +292,24 @@ impl PeerContacts {
         self.members().filter(|(node, _)| !self.joining.contains(node)).map(|(_, peer)| peer)
     }
 
-    fn count_other_voters(&self) -> VoterCount {
+    fn count_other_voters(&self, condition: impl Fn(&Peer) -> bool) -> VoterCount {
         let voters = || self.members().filter(|(node, _)| !self.learners.contains(node));
         VoterCount {
-            alive: voters().filter(|(_, voter)| voter.liveness == Liveness::Alive).count(),
+            matching: voters().filter(|(_, voter)| condition(voter)).count(),
             total: voters().count(),
         }
     }
 
     /// Returns whether more than half of the voters are alive, including this node if it is one.
     pub(crate) fn has_majority(&self) -> bool {
-        let others = self.count_other_voters();
+        self.is_majority(Peer::is_alive)
+    }
+
+    /// Returns whether this node and the peers that meet a condition are a majority of the voters.
+    fn is_majority(&self, condition: impl Fn(&Peer) -> bool) -> bool {
+        let others = self.count_other_voters(condition);
         let own_votes = if self.learners.contains(&self.me.node) { 0 } else { 1 };
-        2 * (others.alive + own_votes) > others.total + own_votes
+        2 * (others.matching + own_votes) > others.total + own_votes
     }
 
     /// Returns how current and complete this node's responses are.
@@ -300,9 +319,9 @@ impl PeerContacts {
         let absent_since_ms = absent.map(|peer| peer.down_since_ms).min();
         let staleness_ms = absent_since_ms.map_or(0, |since_ms| now.ms.saturating_sub(since_ms));
 
-        let voters = self.count_other_voters();
+        let voters = self.count_other_voters(Peer::is_alive);
         Provenance {
-            peers: Some((voters.alive, voters.total)),
+            peers: Some((voters.matching, voters.total)),
             is_sure: Some(self.certainty.is_sure(now)),
             staleness_ms: Some(staleness_ms),
             acks: None,
@@ -394,7 +413,10 @@ impl PeerContacts {
 
     /// Brings this node's certainty up to date with its peers.
     pub(crate) fn update_certainty(&mut self, is_serving: bool, now: Now) {
-        self.certainty.update(self.has_majority(), is_serving, now);
+        // Heartbeats are not enough. If the lease timers that start here reach no majority, those
+        // leases expire everywhere else, so their holders have to move to another node.
+        let has_majority = self.is_majority(|peer| peer.is_alive() && !peer.is_stuck(now));
+        self.certainty.update(has_majority, is_serving, now);
     }
 
     /// Returns whether a peer reports that it is sure, or `None` if it does not respond to this

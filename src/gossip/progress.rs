@@ -83,7 +83,8 @@ impl PushProgress {
             && !self.has_waited(round_trip_ms + STALLED_AFTER_MS, now)
     }
 
-    fn has_waited(&self, time_ms: u64, now: Now) -> bool {
+    /// Returns whether pushes are in flight, and the peer has confirmed nothing new for this long.
+    pub fn has_waited(&self, time_ms: u64, now: Now) -> bool {
         self.waiting_since_ms.is_some_and(|since_ms| now.ms >= since_ms + time_ms)
     }
 }

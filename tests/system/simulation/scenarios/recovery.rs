@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, SOON, is_restored, until};
 use super::simulated;
+use crate::link_fault::{FaultyRoutes, Lost};
 
 /// Longer than any test waits, so that lease expiry cannot affect the result.
 const LONG_TTL: Duration = Duration::from_secs(120);
@@ -357,6 +358,42 @@ fn after_a_failover_a_member_replaces_its_predecessor_which_does_not_rejoin() {
         earlier_events.wait_for(is_twin).await;
         assert!(timeout(ttl, earlier_events.wait_for(is_restored)).await.is_err(), "they fight");
         assert_eq!(majority.membership("web", "a").await.unwrap().unwrap().lease, later.lease_id());
+    });
+}
+
+#[test]
+fn a15_a_service_does_not_stay_with_a_server_whose_writes_reach_nobody() {
+    const TTL: Duration = Duration::from_secs(10);
+
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 5).await;
+        let service = client(&nodes, &[nodes.url(1), nodes.url(2), nodes.url(3)]);
+        let lease = service.lease(TTL).await.unwrap();
+        lease.join("web", "a", "{}").await.unwrap();
+
+        // The heartbeats of server 2 still pass, but its operations queue up behind a large one.
+        let routes = [1, 3, 4, 5].map(|peer| (2, peer)).into();
+        FaultyRoutes { lost: Lost::LargePackets, routes }.set(&nodes, true);
+        let large = format!(r#"{{"text":"{}"}}"#, "x".repeat(8_000));
+        let body = format!(r#"{{"meta":{large}}}"#);
+        let response = nodes.call(2, "PUT", "/v1/ap/groups/other/members/b", &body).await;
+        assert_eq!(response.status, 201, "{response:?}");
+        sleep(Duration::from_secs(4)).await;
+
+        // Server 2 is the next one that the service tries.
+        nodes.nodes[&1].terminate().await;
+        let observer = client(&nodes, &[nodes.url(4)]);
+        for second in 0..30 {
+            assert!(observer.membership("web", "a").await.unwrap().is_some(), "a is missing");
+
+            // One bad server makes none of the others unsure.
+            for id in 2..=5 {
+                let response = nodes.call(id, "GET", "/v1/ap/groups/web/members", "").await;
+                let is_sure = response.header("quorate-sure") == Some("true");
+                assert_eq!(is_sure, id != 2, "server {id} after {second} s");
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
     });
 }
 

@@ -1,5 +1,7 @@
 //! A node is sure exactly when protocol A15 allows it, and says so to clients and peers.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, ensure};
 use quorate_api::NodeId;
 use quorate_gossip::Message;
@@ -10,10 +12,24 @@ use super::{Check, Context};
 const UNSURE_FOR_MS: u64 = 10_000;
 /// A node was paused if it has taken no step for this long.
 const PAUSE_MS: u64 = 1_500;
+const STUCK_AFTER_MS: u64 = 3_000;
+
+/// A node learns of its peers' progress in several ways, and this check follows only one of them.
+/// It therefore keeps two bounds, which are equal while the peers confirm all pushes.
+#[derive(Default)]
+pub struct Certainty {
+    /// The situation if no peer is stuck. The node must not be sure any sooner.
+    best_case: Situation,
+    /// The situation if every peer with an overdue confirmation is stuck. The node must not be
+    /// unsure any longer.
+    worst_case: Situation,
+    /// The time of the first push to each peer since it last confirmed all operations.
+    unconfirmed_since_ms: BTreeMap<NodeId, u64>,
+}
 
 /// The situation at the end of the last step.
 #[derive(Default)]
-pub struct Certainty {
+struct Situation {
     stepped_ms: u64,
     has_majority: bool,
     serves_clients: bool,
@@ -28,7 +44,15 @@ impl Check for Certainty {
             Observation::Updated { .. } => {
                 for change in at.node.changed_peers.iter().filter(|change| change.after.is_alive) {
                     let end = at.node.pull_ends.get(&change.after.node);
-                    self.has_sure_state |= end.is_some_and(|end| end.is_sure);
+                    let has_sure_state = end.is_some_and(|end| end.is_sure);
+                    self.best_case.has_sure_state |= has_sure_state;
+                    self.worst_case.has_sure_state |= has_sure_state;
+                }
+            }
+            Observation::Received(from, Message::Confirmed { last }) => {
+                let me = at.node.me;
+                if last.incarnation == me && last.number >= at.table.version().get(me) {
+                    self.unconfirmed_since_ms.remove(from);
                 }
             }
             Observation::Stepped(step) => {
@@ -47,9 +71,13 @@ impl Check for Certainty {
         Ok(())
     }
 
-    fn observe_sent(&mut self, at: &Context, _to: NodeId, message: &Message) -> Result<()> {
+    fn observe_sent(&mut self, at: &Context, to: NodeId, message: &Message) -> Result<()> {
         match message {
             Message::Operations(page) => self.check(page.is_sure, at.node.now_ms),
+            Message::Push { .. } => {
+                self.unconfirmed_since_ms.entry(to).or_insert(at.node.now_ms);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -57,9 +85,31 @@ impl Check for Certainty {
 
 impl Certainty {
     fn update(&mut self, at: &Context, step: &StepInsight) {
+        let may_be_stuck = |peer| {
+            let since_ms = self.unconfirmed_since_ms.get(&peer);
+            since_ms.is_some_and(|since_ms| at.node.now_ms >= since_ms + STUCK_AFTER_MS)
+        };
+        self.best_case.update(at, step, at.node.has_majority());
+        self.worst_case.update(at, step, at.node.has_majority_without(may_be_stuck));
+    }
+
+    fn check(&self, says_sure: bool, now_ms: u64) -> Result<()> {
+        let bound = if says_sure { &self.best_case } else { &self.worst_case };
+        ensure!(
+            says_sure == bound.is_sure(now_ms),
+            "says that it is {} at {now_ms} ms of its clock, but may be sure from {:?} ms \
+             (protocol A15)",
+            if says_sure { "sure" } else { "unsure" },
+            bound.sure_from_ms
+        );
+        Ok(())
+    }
+}
+
+impl Situation {
+    fn update(&mut self, at: &Context, step: &StepInsight, has_majority: bool) {
         let now_ms = at.node.now_ms;
         let was_paused = now_ms >= self.stepped_ms + PAUSE_MS;
-        let has_majority = at.node.has_majority();
         if was_paused || (self.has_majority && !has_majority) {
             self.has_sure_state = false;
         }
@@ -74,17 +124,9 @@ impl Certainty {
         self.serves_clients = at.node.is_serving && step.is_open_to_clients;
     }
 
-    fn check(&self, says_sure: bool, now_ms: u64) -> Result<()> {
-        let is_sure = self.serves_clients
+    fn is_sure(&self, now_ms: u64) -> bool {
+        self.serves_clients
             && self.sure_from_ms.is_some_and(|from_ms| now_ms >= from_ms)
-            && now_ms < self.stepped_ms + PAUSE_MS;
-        ensure!(
-            says_sure == is_sure,
-            "says that it is {} at {now_ms} ms of its clock, but may be sure from {:?} ms \
-             (protocol A15)",
-            if says_sure { "sure" } else { "unsure" },
-            self.sure_from_ms
-        );
-        Ok(())
+            && now_ms < self.stepped_ms + PAUSE_MS
     }
 }

@@ -222,7 +222,17 @@ impl NodeFacts {
     }
 
     pub fn has_majority(&self) -> bool {
-        let (alive, all) = self.alive_voters();
+        self.has_majority_without(|_| false)
+    }
+
+    /// Returns whether a majority of the voters is alive, even if some peers do not count.
+    pub fn has_majority_without(&self, is_excluded: impl Fn(NodeId) -> bool) -> bool {
+        let (mut alive, all) = self.alive_voters();
+        for peer in &self.contacts.peers {
+            let is_voter = peer.is_member && !self.learners.contains(&peer.node);
+            alive -= usize::from(is_voter && peer.is_alive && is_excluded(peer.node));
+        }
+
         let own = usize::from(!self.learners.contains(&self.me.node));
         alive + own > (all + own) / 2
     }
