@@ -262,6 +262,11 @@ impl Attempts<'_> {
 
     /// Returns whether another attempt is both safe and useful after this failure.
     fn may_resend(&self, failure: &Failure) -> bool {
+        // A second attempt could apply the command twice, whatever the cause of the failure.
+        if self.resend == Resend::IfNotApplied && failure.may_be_applied {
+            return false;
+        }
+
         // This server does not let the client in, but another may be configured differently.
         if failure.cause.is_local_rejection() {
             return true;
@@ -274,8 +279,7 @@ impl Attempts<'_> {
         }
 
         match self.resend {
-            Resend::IfNotApplied => !failure.may_be_applied,
-            Resend::Always | Resend::Hedged | Resend::Promptly => true,
+            Resend::IfNotApplied | Resend::Always | Resend::Hedged | Resend::Promptly => true,
             Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
         }
     }

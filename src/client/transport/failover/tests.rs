@@ -62,6 +62,15 @@ async fn a_request_with_an_unknown_outcome_is_retried_only_if_it_is_idempotent()
 }
 
 #[tokio::test]
+async fn a_rejection_that_proves_nothing_does_not_cause_a_second_write() {
+    // A proxy has changed the status of the response, so the outcome is unknown.
+    let cause = Cause::Rejected { code: Code::Forbidden, detail: String::new() };
+    let servers = servers(3);
+    let mut attempts = servers.attempts(LONG, Resend::IfNotApplied, UntilDeadline);
+    assert_eq!(kind(attempts.finish(Err(CommandError::Unknown(cause))).await), Some("unknown"));
+}
+
+#[tokio::test]
 async fn one_unknown_attempt_makes_the_result_unknown_despite_later_failures() {
     let servers = servers(2);
     let mut attempts = servers.attempts(Duration::from_millis(200), Resend::Always, UntilDeadline);
