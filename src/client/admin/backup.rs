@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use quorate_api::Mode;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::client::Client;
 use crate::error::{Cause, Error};
@@ -51,13 +51,16 @@ async fn start_download(
     server: Arc<ServerClient>,
     options: CallOptions,
 ) -> Result<Download, Cause> {
+    let deadline = Instant::now() + options.timeout;
+
     // Probe first, so that a frozen server does not use up the long timeout meant for a large
     // table.
     server.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
 
     let path = "/v1/cluster/backup?";
-    let prepared = request::plain(Method::GET, path, NO_BODY.as_ref(), options.timeout);
-    match server.stream(prepared, options.timeout).await? {
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let prepared = request::plain(Method::GET, path, NO_BODY.as_ref(), time_left);
+    match server.stream(prepared, time_left).await? {
         ResponseStart::Stream(body) => Ok(Download { body }),
         ResponseStart::Whole(whole) => Err(response::failure(Mode::Cp, &whole)),
     }
@@ -73,5 +76,33 @@ impl Download {
     /// Returns the next chunk, or `None` at the end. After an error the backup is incomplete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
         timeout(SILENCE_MAX, self.body.next()).await.unwrap_or(Err(Cause::TimedOut))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_probe_leaves_the_backup_only_the_rest_of_the_time() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let server = Arc::new(ServerClient::new(&url).unwrap());
+        tokio::spawn(start_download(server, CallOptions::with_timeout(Duration::from_secs(10))));
+
+        let (mut probe, _) = listener.accept().await.unwrap();
+        sleep(Duration::from_millis(300)).await;
+        probe.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+
+        // The stream has a connection of its own, and announces its timeout in the first line.
+        let (stream, _) = listener.accept().await.unwrap();
+        let request = BufReader::new(stream).lines().next_line().await.unwrap().unwrap();
+        let (_, rest) = request.split_once("timeout_ms=").unwrap();
+        let timeout_ms = rest.split([' ', '&']).next().unwrap().parse::<u64>().unwrap();
+        assert!(timeout_ms <= 9_700, "{request}");
     }
 }
