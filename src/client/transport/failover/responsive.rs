@@ -30,8 +30,9 @@ impl Servers {
     ) -> ServerPosition {
         // The probes cover the rest of the round. In a new round, they leave out only the last
         // server, which is the one that has just timed out.
-        let tried_in_round = backoff.attempts % self.count();
-        let candidates = self.count() - tried_in_round.max(1);
+        let count = self.count();
+        let tried_in_round = backoff.attempts % count;
+        let candidates = count - tried_in_round.max(1);
 
         // Without a choice, a probe would only take time away from the request.
         if candidates < 2 {
