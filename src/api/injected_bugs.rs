@@ -111,7 +111,7 @@ pub enum InjectedBug {
     MuteLosers,
     /// `ap` never withdraws the loser of a conflict.
     NeverResolve,
-    /// When an `ap` node catches up with a peer, it keeps the entries that the peer has removed.
+    /// An `ap` node that catches up with a peer keeps the entries that the peer has removed.
     ForgetContext,
     /// `ap` withdraws the loser of a conflict without recording the conflict.
     ForgetRecords,
@@ -132,7 +132,7 @@ pub enum InjectedBug {
     /// The second `left` event of a fencing token is dropped as a duplicate, although the member
     /// had come back.
     LeaveOnce,
-    /// When one node's timer for a lease expires, the timers that other nodes run for it end too.
+    /// The expiry of one node's timer for a lease also ends the other nodes' timers for it.
     ExpiryEndsAll,
     /// The lease timers of a node stop counting as soon as that node is unreachable.
     HideWithContact,

@@ -17,8 +17,8 @@
 use crate::clock::Now;
 use crate::heartbeats::DOWN_AFTER_MS;
 
-/// How long a node stays unsure after the cause has passed. This is twice the clients' longest
-/// renewal period, which is enough for live services to register again.
+/// The time for which a node stays unsure after the cause has passed. This is twice the clients'
+/// longest renewal period, which is enough for live services to register again.
 const UNSURE_FOR_MS: u64 = 10_000;
 
 /// The state from which a node decides whether it is sure.

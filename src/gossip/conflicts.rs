@@ -29,7 +29,7 @@ use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
 use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::replica::Replica;
 
-/// How long a record is kept after it was acknowledged.
+/// The time for which a record is kept after it was acknowledged.
 const RETENTION_AFTER_ACK_MS: u64 = 3_600_000;
 /// Maximum number of names examined in one batch.
 const NAMES_PER_BATCH_MAX: usize = 500;

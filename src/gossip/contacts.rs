@@ -79,11 +79,12 @@ pub struct Peer {
     round_trip_ms: u64,
     /// True if the peer's last pong said that it is sure to have all live entries (protocol A15).
     says_sure: bool,
-    /// When the peer last stopped being alive or, if it never was, when this process learnt of it.
+    /// The time at which the peer last stopped being alive or, if it never was, at which this
+    /// process learnt of it.
     pub down_since_ms: u64,
-    /// When the peer last came back, restarted or went down.
+    /// The time at which the peer last came back, restarted or went down.
     pub liveness_changed_ms: u64,
-    /// When the peer's port last began to refuse connections.
+    /// The time at which the peer's port last began to refuse connections.
     refused_ms: Option<u64>,
     /// The operations that the peer is known to have applied, accumulated from its messages.
     pub applied: VersionVector,
@@ -117,7 +118,7 @@ pub struct PeerReport {
     pub version: VersionVector,
     /// The peer's own side of a partition.
     pub side: SideId,
-    /// When the report arrived.
+    /// The time at which the report arrived.
     pub at_ms: u64,
 }
 

@@ -82,7 +82,7 @@ impl EventQueue {
             return;
         }
 
-        // A key may have changed and changed back, which is no event.
+        // A key may have changed and changed back, which produces no event.
         let key_changes = log
             .keys
             .into_iter()

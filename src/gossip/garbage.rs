@@ -49,7 +49,7 @@ const SCAN_LEN_MAX: usize = 20_000;
 /// - No round starts without work, because peers are asked for reports while one runs.
 #[derive(Debug, Default)]
 pub struct GarbageCollector {
-    /// When this node next looks for garbage.
+    /// The time at which this node next looks for garbage.
     next_search_ms: u64,
     /// The leases that are being collected, if any.
     orphans: Option<OrphanedLeases>,

@@ -22,7 +22,7 @@ use crate::clock::Now;
 use crate::crdt::version_vector::{Incarnation, VersionVector};
 use crate::message::Heartbeat;
 
-/// How often each member is pinged.
+/// The interval at which each member is pinged.
 pub const PING_PERIOD_MS: u64 = 200;
 /// A process is down after this much silence. TCP can retransmit a segment twice in that time, and
 /// the shortest lease stays live for another half second, in which its holder can fail over.
@@ -44,12 +44,12 @@ const PROCESSES_MAX: usize = 1_000;
 ///   correct heartbeat cancels the wait for it.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastHeard {
-    /// When the process was last heard, through any number of intermediate nodes.
+    /// The time at which the process was last heard, through any number of intermediate nodes.
     at_ms: i64,
-    /// When it was last heard through at most one intermediate node, which is as far as messages
-    /// are relayed.
+    /// The time at which the process was last heard through at most one intermediate node, which is
+    /// as far as messages are relayed.
     in_reach_ms: Option<i64>,
-    /// When a peer last mentioned the process.
+    /// The time at which a peer last mentioned the process.
     mentioned_ms: u64,
     /// The number of the process's last operation at `at_ms`.
     last_operation: u64,

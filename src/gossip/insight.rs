@@ -111,7 +111,7 @@ pub enum Observation<'a> {
     Events(&'a [ChangeSet]),
 }
 
-/// What has become of a connection to a peer.
+/// The progress of a connection to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DialProgress {
     /// The peer's port has accepted the connection.

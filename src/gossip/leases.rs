@@ -62,7 +62,7 @@ const CHECK_PERIOD_MS: u64 = 60_000;
 pub struct OwnDeadlines {
     /// The deadline of each timer, without [`GRACE_MS`].
     deadlines_ms: BTreeMap<u64, u64>,
-    /// When to look at each deadline next, as pairs of a time and a timer. A keep-alive moves only
+    /// The next check of each deadline, as pairs of a time and a timer. A keep-alive moves only
     /// the deadline, so the number of checks does not depend on how often a lease is kept alive.
     checks: BTreeSet<(u64, u64)>,
 }

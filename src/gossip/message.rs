@@ -149,7 +149,7 @@ pub struct Ping {
     pub sent_ms: u64,
 }
 
-/// How long ago a process was last known to be alive.
+/// The time since a process was last known to be alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub incarnation: Incarnation,

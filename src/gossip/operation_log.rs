@@ -36,7 +36,7 @@ pub struct OperationLog {
     incarnations: BTreeMap<Incarnation, IncarnationLog>,
     /// The incarnation of each operation, in the order in which the operations were applied.
     order: VecDeque<Incarnation>,
-    /// How many operations were dropped so far.
+    /// The number of operations that were dropped so far.
     dropped: u64,
     /// Estimates which operations are too old, so that they need no timestamps.
     age: HistoryAge,

@@ -32,7 +32,7 @@ const CATCH_UP_AFTER_MS: u64 = 2 * STALLED_AFTER_MS;
 /// One peer's progress through the operations of this process.
 #[derive(Clone, Debug, Default)]
 pub struct PushProgress {
-    /// When the wait for the next confirmation began. `None` while the peer is idle.
+    /// The time at which the wait for the next confirmation began. `None` while the peer is idle.
     waiting_since_ms: Option<u64>,
     /// The operation numbers of the current pass. `None` unless the peer is catching up.
     catch_up_pass: Option<Range<u64>>,
@@ -114,7 +114,7 @@ mod tests {
         for (silence_ms, counts_again) in [(739, true), (740, false)] {
             let mut progress = PushProgress::default();
             progress.on_pushed(at(0));
-            // Further pushes are no sign of the peer's progress.
+            // Further pushes are not a sign of the peer's progress.
             progress.on_pushed(at(400));
             progress.update(0..100, true, 140, at(silence_ms));
 

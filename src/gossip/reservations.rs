@@ -33,7 +33,7 @@ use crate::effects::{ArbiterResponse, Effect, Effects, Executed};
 use crate::message::{CLAIMS_MAX, Claim, Message};
 use crate::round::Round;
 
-/// How long a reservation lasts if its grant never arrives. This is much longer than a request
+/// The lifetime of a reservation if its grant never arrives. This is much longer than a request
 /// waits, so that a late push does not let the arbiter reserve the name a second time.
 const RESERVATION_MS: u64 = 5_000;
 /// A request neither waits longer than this, nor trusts an older reservation. That leaves half of
@@ -43,11 +43,13 @@ const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
 const WAIT_ROUND_TRIPS: u64 = 3;
 /// The allowance for scheduling delays in that wait.
 const WAIT_EXTRA_MS: u64 = 300;
-/// How often a request that awaits a response checks whether its name has a new arbiter.
+/// The interval at which a request that awaits a response checks whether its name has a new
+/// arbiter.
 const ARBITER_CHECK_MS: u64 = 50;
 /// A deferred request pauses for the time that it has already waited, divided by this number.
 const BACKOFF_DIVISOR: u64 = 8;
-/// How often in each round trip the peers are asked for reports while a round is incomplete.
+/// The number of times in each round trip that the peers are asked for reports while a round is
+/// incomplete.
 const REPORTS_PER_ROUND_TRIP: u64 = 4;
 /// Maximum number of reservations at one arbiter. Further requests have to wait.
 const RESERVATIONS_MAX: usize = 10_000;
@@ -71,7 +73,7 @@ pub struct Reservations {
 struct Reservation {
     node: NodeId,
     inquiry: u64,
-    /// When the reservation expires.
+    /// The time at which the reservation expires.
     expires_ms: u64,
     /// The grant of the name that `node` has made, once it has arrived here.
     grant: Option<OpId>,
@@ -186,7 +188,7 @@ impl Reservations {
 pub struct Inquiry {
     id: u64,
     began_ms: u64,
-    /// When the request stops waiting for a reservation.
+    /// The time at which the request stops waiting for a reservation.
     deadline_ms: u64,
     /// The current claim. There is none if this node is the arbiter.
     claim: Option<OpenClaim>,
@@ -384,11 +386,11 @@ pub struct Claims {
 struct ArbiterQueue {
     wanted: Vec<Claim>,
     withdrawn: Vec<Claim>,
-    /// When the last message was sent.
+    /// The time at which the last message was sent.
     sent_ms: u64,
-    /// When the arbiter's response becomes overdue. `None` if it owes no response. The time does
-    /// not depend on any request's timeout, so that one impatient client cannot make the arbiter
-    /// look silent to all other requests.
+    /// The time at which the arbiter's response becomes overdue. `None` if it owes no response. The
+    /// time does not depend on any request's timeout, so that one impatient client cannot make the
+    /// arbiter look silent to all other requests.
     silent_from_ms: Option<u64>,
 }
 

@@ -40,13 +40,14 @@ const RESPONSE_TIMEOUT_MS: u64 = 7_000;
 /// is true once the process no longer waits for that peer's state.
 #[derive(Debug)]
 pub struct Startup {
-    /// When the timeouts began to run. `None` while this node is joining, and so is no member yet.
+    /// The time at which the timeouts began to run. `None` while this node is joining, and so is
+    /// not a member yet.
     began_ms: Option<u64>,
-    /// When a peer last sent part of its state.
+    /// The time at which a peer last sent part of its state.
     last_progress_ms: u64,
     /// The peers whose process is known to exist.
     peers: BTreeMap<NodeId, PeerPhase>,
-    /// When to ask the peers for their phase again.
+    /// The time at which the peers are next asked for their phase.
     next_question_ms: u64,
     is_over: bool,
 }

@@ -36,9 +36,9 @@ use crate::message::{BATCH_BYTES_MAX, Message, OperationsPage, PullPart, StatePa
 use crate::pages::PageSender;
 use crate::replica::Replica;
 
-/// How often version vectors are compared with a random peer.
+/// The interval at which version vectors are compared with a random peer.
 const COMPARE_PERIOD_MS: u64 = 1_000;
-/// How long operations that a peer has reported may take to arrive by push before they are pulled.
+/// The time that pushes get to deliver the operations that a peer has reported, before a pull.
 const PUSH_TIME_MS: u64 = 200;
 /// Maximum number of attempts for one request of a pull.
 const TRIES_MAX: u32 = 2;
@@ -70,7 +70,7 @@ pub struct Exchange {
     queue: VecDeque<NodeId>,
     /// Peers that have reported operations that this node lacks.
     deferred: BTreeMap<NodeId, DeferredPull>,
-    /// When anti-entropy next sends a hash.
+    /// The time at which anti-entropy next sends a hash.
     next_compare_ms: u64,
     /// The number of request ids that this process has issued.
     request_count: u64,
@@ -111,9 +111,9 @@ struct Pull {
     id: u64,
     /// The part that the last request asked for.
     part: PullPart,
-    /// When the last request times out.
+    /// The time at which the last request times out.
     due_ms: u64,
-    /// How often the last request has timed out.
+    /// The number of times that the last request has timed out.
     timeouts: u32,
     /// The operations that this node must apply to have caught up: the peer's version vector in its
     /// first response, merged at the end with the vector in its last response.
@@ -144,7 +144,7 @@ struct PulledState {
     /// The operations that this node will have applied once it has merged the pages and
     /// `operations`.
     covered: VersionVector,
-    /// When to fetch the peer's new operations, even if there are only a few.
+    /// The time at which the peer's new operations are fetched, even if there are only a few.
     fetch_due_ms: u64,
     /// True once the last page has arrived, and the operations that were applied until then.
     is_complete: bool,

@@ -41,13 +41,13 @@ const ROUND_TRIP_RISE_MS: u64 = 5;
 pub struct SendWindow {
     /// The window has `1 << doublings` batches.
     doublings: u32,
-    /// When a full window was last timed.
+    /// The time at which a full window was last timed.
     measured_at_ms: u64,
     /// The round trip of an idle link. `None` before the first pong.
     round_trip_ms: Option<u64>,
-    /// When the pushes in flight were sent, if they filled the window.
+    /// The time at which the pushes in flight were sent, if they filled the window.
     full_push_at_ms: Option<u64>,
-    /// When the last page was sent, if it filled the window.
+    /// The time at which the last page was sent, if it filled the window.
     full_page_at_ms: Option<u64>,
     /// The id of the peer's last pull request.
     pull_id: Option<u64>,

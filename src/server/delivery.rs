@@ -38,7 +38,7 @@ use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
 /// Maximum number of messages queued for one peer. Further messages are dropped.
 const QUEUE_LEN_MAX: usize = 1_024;
-/// How long to wait for a peer to report how many inboxes received a message.
+/// The time that a peer gets to report how many inboxes received a message.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which inboxes without a reader are removed.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(60);

@@ -55,7 +55,7 @@ struct State {
 }
 
 impl LogQueue {
-    /// How long an exiting process waits for its last lines to be written.
+    /// The time that an exiting process waits for its last lines to be written.
     pub const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
     const fn new(write: fn(&[u8]) -> io::Result<()>) -> Self {

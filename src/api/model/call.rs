@@ -54,7 +54,7 @@ pub struct Reply<T> {
     pub value: T,
     /// The revision of that state.
     pub revision: Revision,
-    /// How current and complete that state was.
+    /// The server's knowledge of how current and complete that state was.
     pub provenance: Provenance,
 }
 

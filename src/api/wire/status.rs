@@ -115,7 +115,7 @@ pub enum Code {
     Internal,
 }
 
-/// What is known about the effect of a command that failed.
+/// The effect of a command that failed, as far as it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FailureOutcome {
     /// Not applied, and never will be.

@@ -93,7 +93,7 @@ pub struct Problem<'a> {
     pub status: u16,
     /// The reason why this request failed.
     pub detail: Option<&'a str>,
-    /// Whether the failed command may have been applied. `None` for a query.
+    /// The effect of the failed command, as far as it is known. `None` for a query.
     pub outcome: Option<FailureOutcome>,
     /// True if the same request is safe to retry and may succeed.
     pub retryable: bool,

@@ -113,7 +113,7 @@ pub struct GrantTable {
     // Recounting.
     /// The leases that are being recounted, each with the position in its grants to resume from.
     pending_recounts: BTreeMap<LeaseId, Bound<BoundGrant>>,
-    /// How many more grants may be recounted in this step. `None` means no limit.
+    /// The number of grants that may still be recounted in this step. `None` means no limit.
     recounts_left: Option<usize>,
 }
 

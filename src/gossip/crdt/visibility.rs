@@ -1,4 +1,4 @@
-//! Which grants (registrations) this node shows to clients.
+//! Decides which grants (registrations) this node shows to clients.
 //!
 //! Two nodes with the same grants can show different entries. A grant counts only while its lease
 //! is live, and during a partition a lease can be live on one side and hidden on the other:

@@ -98,11 +98,11 @@ pub struct TestCluster {
     /// The number of events scheduled so far. It orders the events that are due at the same time.
     sequence: u64,
 
-    /// How long the network takes for a page of a state.
+    /// The time that the network takes for a page of a state.
     pub page_ms: u64,
     /// The speed of all links. Without one, their bandwidth is unlimited.
     pub speed: Option<LinkSpeed>,
-    /// When each link will have sent its queued messages, by sender and receiver.
+    /// The time at which each link will have sent its queued messages, by sender and receiver.
     idle_ms: BTreeMap<(NodeId, NodeId), u64>,
     /// If set, a new process waits for [`Core::open_to_clients`].
     pub starts_slowly: bool,
@@ -124,15 +124,15 @@ pub struct TestCluster {
     /// Messages that wait at a cut link or a paused node: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
 
-    /// When each node's process started. Its monotonic clock counts from there.
+    /// The time at which each node's process started. Its monotonic clock counts from there.
     began_ms: BTreeMap<NodeId, u64>,
-    /// How many messages were sent, and their bytes.
+    /// The number of messages that were sent, and their bytes.
     pub sent: (usize, usize),
     /// The nodes that have asked a peer what it has applied.
     pub askers: BTreeSet<NodeId>,
     /// The number of processes started so far, which is also the id of the latest incarnation.
     incarnations: u64,
-    /// How far each node's wall clock is off.
+    /// The error of each node's wall clock.
     skew_ms: BTreeMap<NodeId, i64>,
 
     /// Every operation ever made.

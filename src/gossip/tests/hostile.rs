@@ -297,7 +297,7 @@ impl Liar<'_> {
         }
     }
 
-    /// Returns a message that sometimes claims to be relayed, possibly for a node that is no
+    /// Returns a message that sometimes claims to be relayed, possibly for a node that is not a
     /// member.
     fn envelope(&mut self) -> Envelope {
         let relay = self
@@ -533,7 +533,7 @@ fn t2_a_node_relays_only_a_peers_own_messages_and_only_to_a_member() {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
 
     // Only the first message is relayed. The second claims another sender, and the third is
-    // addressed to a node that is no member.
+    // addressed to a node that is not a member.
     for (from, to, is_relayed) in [(LIAR, 2, true), (2, LIAR, false), (LIAR, 9, false)] {
         let relay = Some(Relay { from, to });
         let envelope = Envelope { relay, message: Message::Compare { hash: 7 } };

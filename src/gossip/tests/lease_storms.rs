@@ -31,7 +31,7 @@ struct Client {
     ttl_ms: u64,
     /// The node that the client talks to.
     node: NodeId,
-    /// When the last keep-alive was acknowledged.
+    /// The time at which the last keep-alive was acknowledged.
     kept_ms: u64,
     is_renewing: bool,
     is_revoked: bool,

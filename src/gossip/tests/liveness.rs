@@ -1,4 +1,5 @@
-//! Whether a peer's process is alive (protocol A1): after a kill, a pause, and with few links left.
+//! Tests of whether a peer's process counts as alive (protocol A1): after a kill, a pause, and with
+//! few links left.
 
 use quorate_api::Rejection;
 

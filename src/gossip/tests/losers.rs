@@ -1,4 +1,4 @@
-//! How losers of conflicts are notified (protocol A6), and who is not a loser (A7).
+//! Tests of how losers of conflicts are notified (protocol A6), and of who is not a loser (A7).
 
 use quorate_api::{
     Action, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page, Query,

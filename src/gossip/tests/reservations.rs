@@ -28,9 +28,9 @@ struct Registration {
     node: NodeId,
     action: Action,
     inquiry: Inquiry,
-    /// When the registration began, on the simulation's clock.
+    /// The time at which the registration began, on the simulation's clock.
     began_ms: u64,
-    /// When the next attempt is due, on the node's clock.
+    /// The time at which the next attempt is due, on the node's clock.
     due_ms: u64,
 }
 

@@ -19,7 +19,7 @@ use crate::crdt::version_vector::{Incarnation, OpId, Stamp};
 const ID: OpId = OpId { incarnation: Incarnation { node: 1, bits: u64::MAX }, number: 1 << 30 };
 const STAMP: Stamp = Stamp { hlc: 1 << 60, id: ID };
 const AT: UnixMillis = UnixMillis(1_700_000_000_000);
-/// How far the fields of a fixed size may differ from their weight, in bytes.
+/// Maximum difference between the fields of a fixed size and their weight, in bytes.
 const SLACK: usize = 50;
 
 /// Returns each kind of operation, with `word` for each text and `list_len` items in each list.

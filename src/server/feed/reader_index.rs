@@ -30,7 +30,8 @@ pub(super) const SOLE_READER: usize = 1;
 pub(super) struct ReaderSignal {
     /// The number of the first wanted event since the reader last checked, or [`NO_EVENT`].
     pub(super) first_wanted: AtomicU64,
-    /// How many readers that event has woken. The more there are, the longer each of them pauses.
+    /// The number of readers that the event has woken. The more there are, the longer each of them
+    /// pauses.
     pub(super) fan_out: AtomicUsize,
     pub(super) notify: Notify,
 }

@@ -32,7 +32,7 @@ use quorate_gossip::HybridClock;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::net::advice::REPLACE_NODE;
 
-/// How far the mark on disk is set ahead of the last timestamp.
+/// The time by which the mark on disk is set ahead of the last timestamp.
 const AHEAD_MS: u64 = 60_000;
 /// A mark that is this far ahead of the wall clock shows that the hybrid clock was ahead too.
 const FAR_AHEAD_MS: u64 = 2 * AHEAD_MS;

@@ -61,7 +61,7 @@ pub struct ConnectionTask {
     pub has_dialled: watch::Receiver<()>,
 }
 
-/// Why a dial has not led to a connection.
+/// The reason why a dial has not led to a connection.
 enum DialFailure {
     /// The peer or its host has rejected the dial.
     Rejected,

@@ -33,7 +33,7 @@ use crate::net::transport::PeerTransport;
 
 /// The default of [`GossipConfig::watch_progress`].
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
-/// How long a stopping node waits for its peers to confirm its operations.
+/// The time that a stopping node waits for its peers to confirm its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of a node's `ap` registry.

@@ -46,7 +46,8 @@ use crate::registry::{
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// Maximum interval at which a waiting request asks the peers again what they have applied.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// How often a write that is still being replicated checks whether the peers have stalled.
+/// The interval at which a write that is still being replicated checks whether the peers have
+/// stalled.
 const STALL_CHECK_PERIOD: Duration = Duration::from_millis(50);
 /// The time limit for a lease that was created on another node to arrive here. It includes the
 /// [`RESPONSE_MARGIN`].
@@ -492,7 +493,7 @@ impl GossipRegistry {
             return copies;
         }
 
-        // Too few copies are no failure. The response reports their number (protocol A8).
+        // Too few copies are not a failure. The response reports their number (protocol A8).
         let (copies, _) = self.runtime.read_core().contacts().holders(wanted);
         copies
     }

@@ -40,7 +40,7 @@ use crate::feed::Feed;
 /// A peer is late if the last ping that it has acknowledged is this old. The next pong is then
 /// overdue by 150 ms.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
-/// How long requests wait for one write of the clock mark.
+/// The time that requests wait for one write of the clock mark.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval at which a waiting request checks the clock mark.
 const MARK_POLL_PERIOD: Duration = Duration::from_millis(1);
@@ -84,7 +84,7 @@ pub struct GossipRuntime {
     /// response waits until this has reached the command's timestamp, so a restarted node's clock
     /// is past every write that it has acknowledged, unless the disk had failed or hung.
     covered_timestamp: AtomicU64,
-    /// When the write of the mark began, if one is in progress.
+    /// The time at which the write of the mark began, if one is in progress.
     mark_write_started: Mutex<Option<Instant>>,
 }
 

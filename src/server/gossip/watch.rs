@@ -59,7 +59,7 @@ pub struct GossipWatch {
     reported_sure: Option<bool>,
     certainty_changes: watch::Receiver<()>,
     is_stopped: watch::Receiver<bool>,
-    /// When to send the next `progress` event.
+    /// The time at which the next `progress` event is due.
     progress_due: Instant,
 }
 

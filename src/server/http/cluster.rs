@@ -120,7 +120,7 @@ async fn usage(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
 
     // The scan reads both registries completely, so it queues as bulk work (protocol M6). It can
-    // fail in three ways: the queue is congested, the client is no admin, or a registry fails.
+    // fail in three ways: the queue is congested, the client is not an admin, or a registry fails.
     let scan = request.service().usage(request.caller(), deadline);
     let scanned = request.run_as_bulk(deadline, scan).await?;
     match scanned? {

@@ -51,7 +51,7 @@ use crate::trust::Trusted;
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
 
-/// How long requests in flight may take after shutdown has begun.
+/// The time that requests in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for a connection's last response after the CA of its client has been removed.

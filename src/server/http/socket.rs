@@ -29,7 +29,7 @@ use crate::env::network::ClientStream;
 /// an occasional byte.
 const PORTION_LEN: usize = 64 * 1024;
 
-/// How long to wait for more input after the last response, before closing the connection.
+/// The longest wait for more input after the last response, before the connection is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum input between two writes that does not grow any buffer. hyper starts with 8 KiB.

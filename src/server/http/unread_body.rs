@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::request::BODY_LEN_MAX;
 use super::response::close_after;
 
-/// How long to wait for the rest of a body, so that the connection can be reused.
+/// The longest wait for the rest of a body, so that the connection can be reused.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A second handle on a request's body, which outlives the handler.

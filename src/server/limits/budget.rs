@@ -149,8 +149,8 @@ impl Budget {
     /// `table_bytes`. Returns `None` if that budget is enough, and otherwise the budget to ask for.
     ///
     /// The smallest member sets the limit of the tables, so a small newcomer could make them full.
-    /// A newcomer that is no smaller than the smallest member is always accepted, so that a server
-    /// of a full cluster can be replaced.
+    /// A newcomer that is at least as large as the smallest member is always accepted, so that a
+    /// server of a full cluster can be replaced.
     pub fn needed_instead_of(&self, offered: usize, table_bytes: usize) -> Option<usize> {
         let offered = offered.max(BUDGET_MIN);
         let smallest = self.smallest.load(Ordering::Relaxed);

@@ -69,7 +69,7 @@ pub struct Meter {
     pub snapshot_taken_at: Gauge,
     pub started_at: Gauge,
 
-    /// When the first certificate of a file expires, in seconds since 1970.
+    /// The time at which the first certificate of a file expires, in seconds since 1970.
     pub certificates: FileGauges,
     /// 1 while a file has changed and cannot be used.
     pub reload_failures: FileGauges,

@@ -139,7 +139,7 @@ impl Purpose {
     }
 }
 
-/// What a node says about itself in a handshake.
+/// A node's description of itself in a handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The node's name. With TLS its certificate has this name.

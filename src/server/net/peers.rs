@@ -1,5 +1,5 @@
-//! Whom this node talks to, and how it stops talking to a peer. The parts follow the life of a
-//! connection:
+//! Controls which peers this node talks to, and how it stops talking to a peer. The parts follow
+//! the life of a connection:
 //!
 //! 1. In the handshake, an [`AdmissionRule`] decides whether the peer may connect.
 //! 2. A rejected handshake is recorded for the operator. [`RejectionLog`] keeps the reason under

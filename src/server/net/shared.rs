@@ -82,7 +82,7 @@ pub(super) struct Shared {
     pub incoming: IncomingConnections,
     /// Rejected connections that belong to no known node.
     pub rejected_connections: RejectedConnections,
-    /// Which links between the members work.
+    /// The state of the links between the members.
     pub link_table: watch::Sender<LinkTable>,
     /// The listener, and the responder to probes.
     pub tasks: Mutex<Vec<AbortHandle>>,

@@ -1,4 +1,4 @@
-//! How a node with an empty disk joins or bootstraps a cluster (protocol T4).
+//! Lets a node with an empty disk join or bootstrap a cluster (protocol T4).
 //!
 //! An empty node cannot tell from its own state whether it is part of a new cluster, or whether a
 //! cluster exists already. Guessing wrong would create a second cluster. So it polls its *seeds*,
@@ -48,9 +48,10 @@ use crate::net::transport::PeerTransport;
 const SHORT_PAUSE: Duration = Duration::from_millis(50);
 /// The pause after a problem that the next round would probably repeat, such as a rejection.
 const LONG_PAUSE: Duration = Duration::from_millis(500);
-/// How long this node waits before it logs a warning, since other nodes may still be starting.
+/// The time that this node waits before it logs a warning, since other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
-/// How long this node vetoes a bootstrap after a member of a running cluster has dialled it.
+/// The time for which this node vetoes a bootstrap after a member of a running cluster has dialled
+/// it.
 const VETO_DURATION: Duration = Duration::from_secs(10);
 
 /// A node with an empty disk, which is looking for its cluster. Invariants:

@@ -428,7 +428,7 @@ fn probe_writable(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(".writable");
     match disk.open(&path) {
         Ok(_file) => disk.remove(&path),
-        // A full disk is no reason to exit: `ap` starts anyway, and `cp` waits for free space.
+        // A full disk is not a reason to exit: `ap` starts anyway, and `cp` waits for free space.
         Err(error) if is_disk_full(&error) => Ok(()),
         Err(error) => Err(error),
     }

@@ -36,8 +36,8 @@ use crate::raft::types::Membership;
 
 /// The interval at which rejections are rechecked against the voters, if no new rejection arrives.
 const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
-/// How long a node ignores a peer's report of its removal after it last had a leader. This covers
-/// an ordinary election.
+/// The time for which a node ignores a peer's report of its removal after it last had a leader.
+/// This covers an ordinary election.
 const LEADER_GRACE: Duration = Duration::from_secs(10);
 
 /// The task that follows the membership in the Raft log. This is not Raft's follower role: the task

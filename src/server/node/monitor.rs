@@ -45,7 +45,7 @@ pub struct Monitor {
     /// The data directory, by which log lines name the disk.
     data_dir: PathBuf,
     last_check: LastCheck,
-    /// Why this node stayed a learner at the last check.
+    /// The reason why this node stayed a learner at the last check.
     last_obstacle: Option<String>,
 }
 

@@ -39,7 +39,7 @@ use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
 use crate::registry::CommandOptions;
 
-/// How long a member must be unreachable before another node may replace it.
+/// The time for which a member must be unreachable before another node may replace it.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);
 /// A member counts as live if it has been silent towards the leader for less than this time.
 const LIVE_MEMBER_SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -28,9 +28,9 @@ use crate::net::transport::PeerTransport;
 use crate::raft::node::RaftInsight;
 use crate::service::RejectedClients;
 
-/// How long a stopping node waits for requests in progress.
+/// The time that a stopping node waits for requests in progress.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping leader waits for its successor to be elected (protocol C19).
+/// The time that a stopping leader waits for its successor to be elected (protocol C19).
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that serves its clients. [`RunningNode::start`] creates it.

@@ -200,7 +200,7 @@ struct WatchedFiles<T, E> {
 
     /// The stamp of each of `files` at the last check.
     stamps: Vec<Option<FileStamp>>,
-    /// Why the last read failed, if it did.
+    /// The reason why the last read failed, if it did.
     error: Option<String>,
     /// True if the files have been salvaged since they last changed.
     is_salvaged: bool,

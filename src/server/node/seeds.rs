@@ -165,7 +165,7 @@ impl SeedSurvey {
                 Ok(reply) => survey.nodes.push((address.to_string(), reply)),
 
                 // A name often has addresses of both IP versions, although the nodes listen on only
-                // one. A failure in the unused version is no sign of a further node.
+                // one. A failure in the unused version does not indicate a further node.
                 Err(_) if has_unused_ip_version(address) => {}
                 Err(error) => survey.failures.push((address.to_string(), error)),
             }

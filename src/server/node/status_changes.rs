@@ -182,7 +182,7 @@ impl LastCheck {
 
     /// Reports the loss and the return of the majority, a long election, and each new leader.
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
-        // Without a majority, a missing leader is no news.
+        // Without a majority, a missing leader is not worth reporting.
         if !status.quorum {
             self.checks_without_quorum += 1;
             if self.checks_without_quorum == 1 {

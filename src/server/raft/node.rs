@@ -50,7 +50,7 @@ use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::registry::QueryOptions;
 
-/// How long a stopping node waits for its disk.
+/// The time that a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The interval at which a snapshot is requested again until it exists.
@@ -153,9 +153,11 @@ pub struct MemberStatus {
     pub role: Role,
     /// Log entries that the member lacks, if this node leads.
     pub behind: Option<u64>,
-    /// How long the member's disk has been busy with one write, if that is unusually long.
+    /// The time for which the member's disk has been busy with one write, if that is unusually
+    /// long.
     pub disk_stall: Option<Duration>,
-    /// How long a broken link has kept entries from the member, if that is unusually long.
+    /// The time for which a broken link has kept entries from the member, if that is unusually
+    /// long.
     pub replication_stall: Option<Duration>,
     /// True for a learner that is waiting to become a voter.
     pub is_joining: bool,

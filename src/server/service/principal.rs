@@ -11,7 +11,7 @@
 //! | `write_exact: ["db"]` | reading and writing `db`, but not `db2`                  |
 //! | `admin: true`         | everything, including other clients' leases              |
 //!
-//! A client that is no admin may use only the leases of their own credential. On a server without
+//! A client that is not an admin may use only the leases of its own credential. On a server without
 //! credentials, every client is an admin.
 //!
 //! The `may_*` methods return a bool, for filtering. The `check_*` methods return the [`Forbidden`]

@@ -21,7 +21,7 @@ use crate::tests::memory_registry::Reference;
 
 /// A time that nothing should take, even on a busy machine.
 const SOON: Duration = Duration::from_secs(20);
-/// How long an inbox must stay empty to count as silent.
+/// The time for which an inbox must stay empty to count as silent.
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 /// A node that routes messages, with an in-memory registry in place of a replicated one.

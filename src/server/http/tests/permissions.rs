@@ -218,7 +218,7 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
         );
     }
 
-    // A batch is no way around the check.
+    // A batch is not a way around the check.
     let batch = r#"{"commands":[{"register":{"name":"team/b","owner":"x","lease":"a"}}]}"#;
     let (_, rejected) = send(&api, &team, Method::POST, "/v1/cp/batch", batch).await;
     assert!(rejected.to_string().contains("lease_foreign"), "{rejected}");

@@ -46,7 +46,7 @@ pub struct Flow {
 /// that the oldest finishes first. Otherwise all would advance together, and all would finish late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seniority {
-    /// When the work first had to wait.
+    /// The time at which the work first had to wait.
     pub first_wait: Instant,
     /// A unique number that breaks ties.
     pub sequence: u64,

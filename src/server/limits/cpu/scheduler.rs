@@ -36,8 +36,8 @@ use crate::metrics::histogram::Histogram;
 /// The time that connections may use in one round, for each worker thread.
 pub const ROUND_BUDGET: Duration = Duration::from_millis(4);
 
-/// How many budgets one round may use before connections begin to queue. Queueing has a cost, so a
-/// burst of small requests or one preempted thread must not start it.
+/// The number of budgets that one round may use before connections begin to queue. Queueing has a
+/// cost, so a burst of small requests or one preempted thread must not start it.
 pub const BURST_ROUNDS: u32 = 5;
 
 /// The granted turns for each worker thread: one that runs, and one that is ready to run.

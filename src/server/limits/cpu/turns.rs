@@ -69,7 +69,7 @@ struct TurnState {
     own_ticket: Option<TurnTicket>,
     /// The ticket of the connection's [`CpuJob`], if the job is waiting.
     job_ticket: Option<TurnTicket>,
-    /// When the current or latest poll of the connection began.
+    /// The time at which the current or latest poll of the connection began.
     poll_started_at: Instant,
     /// The class of the turn that a job may claim in the current poll. `None` if the poll has no
     /// turn, or if the offer has been claimed or revoked.
@@ -243,8 +243,8 @@ impl Drop for TicketGuard<'_> {
 pub struct CpuJob {
     turns: Arc<ConnectionTurns>,
     class: WorkClass,
-    /// When the job first had to wait. All its tickets are ordered by this time, so an old job goes
-    /// before the younger ones of its flow.
+    /// The time at which the job first had to wait. All its tickets are ordered by this time, so an
+    /// old job goes before the younger ones of its flow.
     first_wait: Option<Instant>,
 }
 

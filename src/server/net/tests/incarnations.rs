@@ -1,4 +1,5 @@
-//! Which process may connect as a member, given the starts that its peers know (protocol T9).
+//! Tests of which process may connect as a member, given the starts that its peers know (protocol
+//! T9).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -116,7 +117,7 @@ async fn t9_a_seed_that_leads_to_a_copy_does_not_move_a_running_member() {
     one.set_addresses([(2, known.clone())]);
     connect(&one, &two).await.unwrap();
 
-    // The incarnation 21 is no successor of the running one, so its address is ignored.
+    // The incarnation 21 is not a successor of the running one, so its address is ignored.
     one.relocate(2, 21, "copy:7501").await;
     assert_eq!(one.address(2), Some(known));
 

@@ -51,11 +51,13 @@ pub struct ElectedLeader {
 ///   forever, so that it does not count towards a majority.
 pub struct Contacts {
     started_at: Instant,
-    /// When each peer last sent a frame. Only a peer's first frame needs the write lock.
+    /// The time at which each peer last sent a frame. Only a peer's first frame needs the write
+    /// lock.
     last_frame_ms: RwLock<BTreeMap<NodeId, AtomicU64>>,
     /// The leader with the highest term so far, perhaps this node.
     leader: watch::Sender<Option<ElectedLeader>>,
-    /// When a leader's message last arrived. Messages of leaders known to be deposed do not count.
+    /// The time at which a leader's message last arrived. Messages of leaders known to be deposed
+    /// do not count.
     leader_heard_ms: AtomicU64,
     state: std::sync::Mutex<ContactState>,
 }
@@ -63,7 +65,7 @@ pub struct Contacts {
 /// The fields of [`Contacts`] that share one lock.
 #[derive(Default)]
 struct ContactState {
-    /// When each peer last accepted this node as its leader.
+    /// The time at which each peer last accepted this node as its leader.
     followed_ms: BTreeMap<NodeId, u64>,
     /// The disk stall in each follower's last response to a heartbeat.
     stalls: BTreeMap<NodeId, Duration>,
@@ -74,7 +76,8 @@ struct ContactState {
     report: LeaderReport,
     /// The leader's recent commit indexes, which show how out of date this node's state may be.
     staleness: StalenessTracker,
-    /// How often this node has yielded, by granting a pre-vote to a candidate with higher priority.
+    /// The number of times that this node has yielded, by granting a pre-vote to a candidate with
+    /// higher priority.
     yield_count: u64,
 }
 

@@ -43,9 +43,9 @@ pub struct DiskLag {
 #[derive(Debug)]
 struct EntrySample {
     index: u64,
-    /// When the entry was first seen in the leader's log.
+    /// The time at which the entry was first seen in the leader's log.
     appended_at: Instant,
-    /// When the entry was first seen to be committed.
+    /// The time at which the entry was first seen to be committed.
     committed_at: Option<Instant>,
     /// The lag when the entry was last seen to be missing from the disk. It is not updated when the
     /// entry is found there, because this process may have been paused in between.

@@ -199,7 +199,7 @@ impl MemberHealth {
         let may_be_running = |id: &NodeId| self.responds(*id) || self.is_cut_off(*id);
         let mut running = BTreeSet::from_iter(voters.iter().copied().filter(may_be_running));
 
-        // A leader that is being removed is no voter, but it is still compared with the voters.
+        // A leader that is being removed is not a voter, but is still compared with the voters.
         running.insert(self.node);
 
         let described = running.iter().map(|id| (*id, self.describe_voter(*id, &running, voters)));

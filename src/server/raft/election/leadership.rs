@@ -47,7 +47,8 @@ type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetric
 /// The time after which a disk that has not finished a write counts as hanging.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a waiter checks for changes that no channel reports, such as a leader's silence.
+/// The interval at which a waiter checks for changes that no channel reports, such as a leader's
+/// silence.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// The heartbeat interval and the election timeouts. A wider `election_min..election_max` makes
@@ -135,7 +136,7 @@ pub struct Leadership {
     timing: Timing,
     /// True if Raft has stopped while the node keeps running.
     has_stopped: AtomicBool,
-    /// How long each follower has made no progress, while this node leads.
+    /// The time for which each follower has made no progress, while this node leads.
     replication: std::sync::Mutex<ReplicationProgress>,
     /// The lags of the voters' disks in the present leadership of this node.
     disk_lags: std::sync::Mutex<BTreeMap<NodeId, DiskLag>>,

@@ -46,11 +46,11 @@ use super::ranking::{Advantage, BetterLeader};
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
-/// How long another voter must have reached more voters than a working leader does, before that
-/// leader hands over.
+/// The time for which another voter must have reached more voters than a working leader does,
+/// before that leader hands over.
 const REACH_ADVANTAGE_MIN: Duration = Duration::from_secs(10);
-/// How long after any transfer a working leader ignores a voter that merely reaches more voters.
-/// The transfer may have been an operator's choice.
+/// The time after any transfer in which a working leader ignores a voter that merely reaches more
+/// voters. The transfer may have been an operator's choice.
 const TRANSFER_SPACING: Duration = Duration::from_secs(60);
 /// Maximum number of times that an election timeout is doubled, so that the factor cannot overflow.
 const DOUBLINGS_MAX: u64 = 16;
@@ -67,7 +67,7 @@ pub struct ElectionView {
     pub leader_silence: Duration,
     /// The vote on this node's disk.
     pub stored_vote: Vote,
-    /// Whether this node has voted since it started, and whether that vote is on disk yet.
+    /// The state of this node's vote: unchanged since its start, being saved, or on disk.
     pub vote_progress: VoteProgress,
     pub last_log_id: Option<LogId>,
     /// The time for which this node's disk has been full, or busy with one write.
@@ -224,7 +224,7 @@ pub struct ElectionMachine {
     /// which at worst causes a needless election.
     dead_leader: Option<ElectedLeader>,
     leader_timers: Option<LeaderTimers>,
-    /// When the last transfer by any leader began. Reset when a leader fails a probe.
+    /// The time at which the last transfer by any leader began. Reset when a leader fails a probe.
     last_transfer: Option<Instant>,
     succession: Option<Succession>,
 }

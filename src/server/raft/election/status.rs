@@ -28,7 +28,7 @@ pub struct LeaderStatus {
     pub has_quorum: bool,
     /// True while this node stalls.
     pub is_stalled: bool,
-    /// How many times this node has stalled so far, including the current stall.
+    /// The number of times that this node has stalled so far, including the current stall.
     pub stalls: u64,
 }
 

@@ -36,7 +36,7 @@ use crate::raft::state_machine::StateView;
 use crate::raft::table::Table;
 use crate::registry::{CommandFailure, KeepAlive};
 
-/// How often a waiting request retries if no change to the lease timers wakes it.
+/// The interval at which a waiting request retries if no change to the lease timers wakes it.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// The part of a leader that serves requests about leases. It gathers keep-alives into rounds.

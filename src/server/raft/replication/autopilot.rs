@@ -28,7 +28,7 @@ use crate::raft::election::leadership::{Leadership, Timing};
 use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::StateView;
 
-/// How often the leader looks for a change to make.
+/// The interval at which the leader looks for a change to make.
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// The number of election timeouts for which a member must be silent to count as down.
 const DOWN_AFTER_ELECTIONS: u32 = 2;
@@ -61,8 +61,8 @@ pub struct Autopilot {
 
 /// This node's observations since it last became a leader with a majority.
 ///
-/// - It is reset whenever a check finds that the node is no such leader. A follower cannot tell who
-///   is down, because followers send each other no heartbeats, and a leader in a minority would
+/// - It is reset whenever a check finds that the node is not such a leader. A follower cannot tell
+///   who is down, because followers send each other no heartbeats, and a leader in a minority would
 ///   take the majority for dead.
 /// - A node that is heard again loses its entry, so separate outages do not add up.
 /// - The leader is never down, so it never plans its own removal.
@@ -70,7 +70,7 @@ pub struct Autopilot {
 struct Observations {
     /// Since when each voter or joining learner has been down.
     down_since: BTreeMap<NodeId, Instant>,
-    /// When this leader first saw each learner that is waiting to become a voter.
+    /// The time at which this leader first saw each learner that is waiting to become a voter.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The last learner for which a voter was removed.
     last_replacement: Option<NodeId>,

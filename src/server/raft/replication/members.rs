@@ -48,7 +48,8 @@ use crate::registry::{CommandFailure, QueryOptions};
 /// The polling interval during a leadership transfer or a membership change.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// How often the leader compares the members' addresses in the log with those in their handshakes.
+/// The interval at which the leader compares the members' addresses in the log with those in their
+/// handshakes.
 const ADDRESS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -59,10 +59,10 @@ use crate::raft::types::{LogId, TypeConfig, Vote};
 const REPLICATION_TIMEOUT: Duration = DISK_TIMEOUT;
 /// The timeout of a snapshot's last piece. A follower responds once the snapshot is on its disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a new commit index waits for entries to piggyback on.
+/// The time that a new commit index waits for entries to piggyback on.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// How many requests with only a commit index are sent without [`COMMIT_DELAY`], both initially and
-/// after a delay in which no other request arrived.
+/// The number of requests with only a commit index that are sent without [`COMMIT_DELAY`], both
+/// initially and after a delay in which no other request arrived.
 const UNDELAYED_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;

@@ -30,7 +30,7 @@ use crate::raft::types::Vote;
 
 /// An election connection counts as idle once it has had no response for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
-/// How long a request waits on an idle connection, before it also tries a new one.
+/// The time that a request waits on an idle connection, before it also tries a new one.
 const HEDGE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shared connections to every peer.

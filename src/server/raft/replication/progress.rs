@@ -1,10 +1,10 @@
 //! Measures how long each member has been stuck in the leader's log.
 //!
 //! A member whose disk hangs still responds to heartbeats, so silence does not reveal it. An index
-//! that stands still is no sign either, because the cluster may be idle. A member is therefore
-//! *stalled* only while the leader has entries that the member lacks, and the member's index does
-//! not move. With a leader at index 7, a member that stays at 5 is stalled. One that moves from 5
-//! to 6, or stays at 7, is not.
+//! that stands still does not reveal it either, because the cluster may be idle. A member is
+//! therefore *stalled* only while the leader has entries that the member lacks, and the member's
+//! index does not move. With a leader at index 7, a member that stays at 5 is stalled. One that
+//! moves from 5 to 6, or stays at 7, is not.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-/// How far each member has come in the leader's log, and since when it has been stuck there.
+/// Each member's position in the leader's log, and the time since which it has been stuck there.
 #[derive(Debug, Default)]
 pub struct ReplicationProgress(BTreeMap<NodeId, Position>);
 

@@ -47,9 +47,9 @@ use crate::raft::storage::snapshot::{DraftPermit, Snapshot, SnapshotDraft, Snaps
 use crate::raft::storage::snapshot_format::PIECE_LEN_MAX;
 use crate::raft::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 
-/// How long a heartbeat waits for openraft, which blocks while it saves a vote.
+/// The time that a heartbeat waits for openraft, which blocks while it saves a vote.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
-/// How long a node waits for the next piece of a snapshot. It cannot write another snapshot
+/// The time that a node waits for the next piece of a snapshot. It cannot write another snapshot
 /// meanwhile.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 

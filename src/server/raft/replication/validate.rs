@@ -20,7 +20,7 @@ use super::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
 use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote};
 
-/// How far a peer's term may be ahead of this node's term. No real cluster has that many elections.
+/// Maximum lead of a peer's term over this node's term. No real cluster has that many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 40;
 /// The highest allowed log index, so that later indexes cannot overflow.
 const INDEX_MAX: u64 = 1 << 63;

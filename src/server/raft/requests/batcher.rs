@@ -27,8 +27,8 @@ use crate::registry::CommandFailure;
 
 /// Maximum number of queued requests. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 64 * 1024;
-/// How long a running batch holds up the next one. After that, both run concurrently, in case a
-/// peer never responds.
+/// The time for which a running batch holds up the next one. After that, both run concurrently, in
+/// case a peer never responds.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
 /// A batch without a timer starts once this many yields have brought no new request.
 const IDLE_YIELDS_MAX: usize = 3;

@@ -44,7 +44,7 @@ use crate::registry::{CommandFailure, KeepAlive};
 
 /// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 16 * 1024;
-/// How long keep-alives are collected into a batch under load.
+/// The time for which keep-alives are collected into a batch under load.
 pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
 /// Maximum number of lease ids and fencing tokens in one RPC or keep-alive round, unless a single
 /// client sends more. An id has at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so a request
@@ -165,7 +165,7 @@ struct Connections {
     transport: PeerTransport,
     contacts: Arc<Contacts>,
     peers: RwLock<BTreeMap<NodeId, PeerHandle>>,
-    /// Returns a member's address, or `None` for a node that is no member.
+    /// Returns a member's address, or `None` for a node that is not a member.
     address: Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>,
 }
 

@@ -148,7 +148,7 @@ pub struct RaftWatch {
     /// Events that were fetched but not sent yet. They directly precede the reader's position.
     unsent: VecDeque<Arc<FeedEvent<ChangeSet>>>,
     stage: Stage,
-    /// When the next progress message is due.
+    /// The time at which the next progress message is due.
     progress_at: Instant,
     progress_period: Duration,
 }

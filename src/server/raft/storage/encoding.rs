@@ -1,4 +1,4 @@
-//! How openraft's values are written to disk and sent to peers.
+//! The encoding of openraft's values, on disk and in messages to peers.
 //!
 //! Votes, log ids and memberships are openraft's types, and an update of openraft may change their
 //! fields. If we serialised them directly, such an update would silently change our formats. Each

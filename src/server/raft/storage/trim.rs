@@ -33,9 +33,9 @@ use super::snapshot_format::PIECE_LEN_MAX;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::types::LogId;
 
-/// How often the size of an idle log is checked.
+/// The interval at which the size of an idle log is checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
-/// How often the log is checked while writes wait for a purge.
+/// The interval at which the log is checked while writes wait for a purge.
 const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Minimum time between two snapshots, unless the log exceeds its size limit.
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);

@@ -30,7 +30,7 @@ use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 /// revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
 
-/// When a revoked lease releases its entries.
+/// The point at which a revoked lease releases its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
     /// In the same log command.

@@ -30,7 +30,8 @@ use super::Grant;
 use super::packed::{PackedKey, PackedMap};
 use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 
-/// How many ended leases the table remembers, to tell them from leases that never existed.
+/// The number of ended leases that the table remembers, to tell them from leases that never
+/// existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
 /// Maximum bytes of the ids and revisions of ended leases. Clients cannot free this memory, so it
 /// counts towards no credential's limit.

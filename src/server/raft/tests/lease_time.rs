@@ -36,9 +36,9 @@ struct Bugs {
 /// The times of a lease's keep-alives, which bound how early and how late it may expire.
 #[derive(Clone, Copy, Debug)]
 struct Client {
-    /// When the client sent the last acknowledged keep-alive.
+    /// The time at which the client sent the last acknowledged keep-alive.
     acknowledged_ms: u64,
-    /// When its last keep-alive arrived at a leader.
+    /// The time at which its last keep-alive arrived at a leader.
     arrived_ms: u64,
 }
 

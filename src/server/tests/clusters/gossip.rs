@@ -47,9 +47,9 @@ pub struct Cluster {
 /// The machine's clocks, which a test can move forward.
 pub struct JumpingClock {
     machine: Arc<dyn Clock>,
-    /// How far the wall clock has jumped forward.
+    /// The time by which the wall clock has jumped forward.
     pub ahead_ms: AtomicU64,
-    /// How long the machine appears to have been suspended.
+    /// The time for which the machine appears to have been suspended.
     pub suspended_ms: AtomicU64,
 }
 

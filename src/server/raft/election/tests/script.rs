@@ -100,7 +100,7 @@ struct Script {
     view: ElectionView,
     /// The instant that the output calls time 0.
     started: Instant,
-    /// When the machine wants its next tick.
+    /// The time at which the machine wants its next tick.
     next_tick: Instant,
     /// The effects of the current command, with their times.
     effects: Vec<(ElectionEffect, u128)>,

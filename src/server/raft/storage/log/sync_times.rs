@@ -32,8 +32,8 @@ pub struct SyncTimes {
     /// The histogram in the node's metrics, which receives every duration and never forgets one.
     metric: OnceLock<Arc<histogram::Histogram>>,
     recent: Mutex<RecentSyncs>,
-    /// When the log writer started its current operation, or `None` while it is idle. This covers
-    /// more than syncs, because any read or write may hang.
+    /// The time at which the log writer started its current operation, or `None` while it is idle.
+    /// This covers more than syncs, because any read or write may hang.
     busy_since: Mutex<Option<Instant>>,
 }
 
@@ -42,7 +42,7 @@ struct RecentSyncs {
     period_start: Instant,
     current: Histogram<u32>,
     previous: Histogram<u32>,
-    /// When the sync in progress started.
+    /// The time at which the sync in progress started.
     syncing_since: Option<Instant>,
 }
 
