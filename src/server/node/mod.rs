@@ -19,7 +19,8 @@
 //! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
 //! - [`seeds`]: the requests that a node sends to its seeds
 //! - [`poll`]: what a node with an empty disk learns from the responses
-//! - [`bootstrap`]: how such a node joins or bootstraps a cluster
+//! - [`bootstrap`]: how such a node looks for a cluster, and joins it
+//! - [`new_cluster`]: how such nodes agree on a new cluster if they find none
 //! - [`newcomers`]: how members add such a node, or let it replace a member
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
@@ -47,6 +48,7 @@ pub mod injected_bugs;
 mod membership_task;
 pub mod memory;
 mod monitor;
+mod new_cluster;
 mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
