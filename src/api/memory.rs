@@ -121,9 +121,8 @@ pub trait SizedTable {
     /// Returns the existing entry that a write with this holder would replace.
     fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
 
-    /// Returns the credential that created a lease: `Some(None)` for a live lease without one, and
-    /// `None` if the lease is not live.
-    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
+    /// Returns the account that a lease is charged to, or `None` if the lease is not live.
+    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount>;
 }
 
 /// Returns the total length of an entry's strings.

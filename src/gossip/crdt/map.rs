@@ -39,7 +39,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::memory::{SizedTable, TableUsage, text_len};
+use quorate_api::memory::{SizedTable, TableAccount, TableUsage, text_len};
 use quorate_api::{CredentialName, Entry, Holder, LeaseId, Meta, Name, Revision};
 
 use super::charges::{GROUP_BYTES, MapCharges, grant_bytes, lease_bytes};
@@ -545,7 +545,10 @@ impl SizedTable for ReplicatedMap {
         self.grants.entry(holder)
     }
 
-    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
-        (self.timers.state(lease) == LeaseState::Live).then(|| self.timers.credential(lease))
+    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
+        if self.timers.state(lease) != LeaseState::Live {
+            return None;
+        }
+        Some(TableAccount::Leases(self.timers.credential(lease)))
     }
 }

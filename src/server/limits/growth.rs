@@ -3,7 +3,8 @@
 //! A node has to reject a command that does not fit before it replicates the command (see
 //! `table.rs`), so it cannot simply apply the command and measure. It estimates the growth of each
 //! *account* instead. Each credential has an account for its leases and their entries, and all
-//! entries without a lease share one.
+//! entries without a lease share one. Leases that were created on a server without credentials
+//! share another, `TableAccount::Leases(None)`.
 //!
 //! | command | growth |
 //! |---|---|
@@ -25,15 +26,16 @@ impl Growth {
     /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
     /// because a delete may fail.
     ///
-    /// `client` is the client's credential, or `None` if the client may use any lease.
+    /// `lease_scope` is the credential to whose leases the client is restricted. It is `None` for
+    /// an admin, who may use any lease.
     pub fn of<'a, T: SizedTable>(
         actions: impl IntoIterator<Item = &'a Action>,
-        client: Option<&CredentialName>,
+        lease_scope: Option<&CredentialName>,
         table: &T,
     ) -> Self {
         let mut growth = Self::default();
         for action in actions {
-            if let Some((account, bytes)) = action_growth(action, client, table)
+            if let Some((account, bytes)) = action_growth(action, lease_scope, table)
                 && bytes > 0
             {
                 *growth.0.entry(account).or_default() += bytes;
@@ -71,23 +73,23 @@ impl Growth {
 /// `None` for a command that cannot add anything.
 fn action_growth<T: SizedTable>(
     action: &Action,
-    client: Option<&CredentialName>,
+    lease_scope: Option<&CredentialName>,
     table: &T,
 ) -> Option<(TableAccount, usize)> {
     match action {
         Action::Register { name, owner, meta, lease, .. } => {
             let holder = Holder::Owner(name.clone(), owner.clone());
-            Some(entry_growth(&holder, meta, lease.as_ref(), client, table))
+            Some(entry_growth(&holder, meta, lease.as_ref(), lease_scope, table))
         }
 
         Action::Join { group, member, meta, lease } => {
             let holder = Holder::Member(group.clone(), member.clone());
-            Some(entry_growth(&holder, meta, lease.as_ref(), client, table))
+            Some(entry_growth(&holder, meta, lease.as_ref(), lease_scope, table))
         }
 
         Action::CreateLease { lease, credential, .. } => {
             // A lease that is already live has its room, so a retry works even in a full table.
-            if lease.as_ref().is_some_and(|lease| table.credential_of(lease).is_some()) {
+            if lease.as_ref().is_some_and(|lease| table.live_lease_account(lease).is_some()) {
                 return None;
             }
 
@@ -104,42 +106,37 @@ fn entry_growth<T: SizedTable>(
     holder: &Holder,
     meta: &Meta,
     lease: Option<&LeaseId>,
-    client: Option<&CredentialName>,
+    lease_scope: Option<&CredentialName>,
     table: &T,
 ) -> (TableAccount, usize) {
-    let account = account_of(lease, client, table);
+    let account = match (lease, lease_scope) {
+        // The client may use only this credential's leases. That is better evidence than the table,
+        // because the command that creates the lease may still be in progress.
+        (Some(_), Some(credential)) => TableAccount::Leases(Some(credential.clone())),
+        _ => look_up_account(lease, table),
+    };
     let bytes = T::entry_bytes(holder, meta, lease);
 
     // An overwrite is charged only for what it adds, provided that the entry stays in its account.
     // Otherwise a tenant could move its entries to the account without leases, and use its own
     // share repeatedly.
-    if let Some(old) = table.replaced_entry(holder) {
-        let old_writer = None; // not recorded, so the table looks up the lease's credential
-        if account_of(old.lease.as_ref(), old_writer, table) == account {
-            let old_bytes = T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref());
-            return (account, bytes.saturating_sub(old_bytes));
-        }
+    if let Some(old) = table.replaced_entry(holder)
+        && look_up_account(old.lease.as_ref(), table) == account
+    {
+        let old_bytes = T::entry_bytes(&old.holder, &old.meta, old.lease.as_ref());
+        return (account, bytes.saturating_sub(old_bytes));
     }
 
     (account, bytes + table.new_group_bytes(holder))
 }
 
-/// Returns the account of an entry with this lease. The lease is taken to belong to `client`, or is
-/// looked up in the table if that is `None`.
-fn account_of(
-    lease: Option<&LeaseId>,
-    client: Option<&CredentialName>,
-    table: &impl SizedTable,
-) -> TableAccount {
+/// Returns the account of an entry with this lease, according to the table.
+fn look_up_account(lease: Option<&LeaseId>, table: &impl SizedTable) -> TableAccount {
     let Some(lease) = lease else { return TableAccount::Unleased };
 
-    // Prefer the client's credential, because the command that creates the lease may still be in
-    // progress.
-    let credential = match client {
-        Some(credential) => Some(credential.clone()),
-        None => table.credential_of(lease).flatten(),
-    };
-    TableAccount::Leases(credential)
+    // The credential of a lease that is not live is unknown.
+    let without_credential = TableAccount::Leases(None);
+    table.live_lease_account(lease).unwrap_or(without_credential)
 }
 
 #[cfg(test)]
@@ -183,8 +180,8 @@ mod tests {
             })
         }
 
-        fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
-            (lease.as_str() == "live").then(|| Some(text("team")))
+        fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
+            (lease.as_str() == "live").then(|| TableAccount::Leases(Some(text("team"))))
         }
     }
 

@@ -15,6 +15,7 @@
 //! The totals are updated with each change. Snapshots do not store them, because they can be
 //! recomputed from the rest of the table.
 
+use quorate_api::memory::TableAccount;
 use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Page};
 
 use super::Table;
@@ -191,7 +192,8 @@ impl SizedTable for Table {
         self.entry_of(holder)
     }
 
-    fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>> {
-        self.lease_info(lease).ok().map(|(_, info)| info.credential)
+    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
+        let (_, info) = self.lease_info(lease).ok()?;
+        Some(TableAccount::Leases(info.credential))
     }
 }
