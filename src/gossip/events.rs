@@ -16,6 +16,10 @@
 //! A watcher that applies the changes has this node's visible state. Only the reason for a deletion
 //! depends on the cause, which [`end_reason`] works out. An *event* is a numbered set of changes,
 //! and also announces new conflict records.
+//!
+//! A *grant* is one registration, and a key's entry shows the best of its grants. A *step* is the
+//! handling of one input by the [core](crate::core), such as a command or a message. It may apply
+//! many operations, and ends by resolving conflicts.
 
 use std::collections::BTreeSet;
 
@@ -82,7 +86,9 @@ impl EventQueue {
             return;
         }
 
-        // A key may have changed and changed back, which produces no event.
+        // Compare with the *counted* entry, and not with the one that a lookup would return. When a
+        // large lease changes its state, its keys are recounted over several steps, and each gets
+        // its event then. A key may also have changed and changed back, which produces no event.
         let key_changes = log
             .keys
             .into_iter()
@@ -157,11 +163,24 @@ fn deletion(entry: Entry, reason: EndReason) -> Change {
     }
 }
 
-/// Returns why the entry `before` is no longer visible, trying the most reliable evidence first.
-/// `EndReason::Given` means that a client deleted the entry, and is also the fallback.
+/// Returns why the entry `before` is no longer visible, or `None` if `after` replaces it without a
+/// deletion. `EndReason::Given` means that a client deleted the entry, and is also the fallback.
 ///
-/// Returns `None` if `after` replaces it without a deletion: the name was taken over, or the same
-/// owner has a better grant.
+/// The entry's grant has disappeared from view in one of three ways. It was *removed* from the map,
+/// it is *hidden* because its lease is not live, or it is *outranked* by a better grant. Several
+/// may apply, so the most reliable evidence comes first:
+///
+/// | evidence | result |
+/// |---|---|
+/// | a conflict record names the grant as the loser | `Conflict` |
+/// | the grant of `after` has taken the name over | `None` |
+/// | removed, and without a lease | `Given` |
+/// | removed by `operation` | the operation's reason |
+/// | hidden or removed, and the lease is not live | `LeaseRevoked` or `LeaseExpired` |
+/// | removed for an unknown reason | `Given` |
+/// | hidden earlier, but the lease is live again | `LeaseExpired` |
+/// | outranked by another owner's grant | `Conflict` |
+/// | outranked by the same owner's grant | `None` |
 fn end_reason(
     map: &ReplicatedMap,
     operation: Option<&Operation>,
@@ -214,12 +233,15 @@ fn end_reason(
 
     // The grant still exists, and its lease, if any, is live.
     match after {
-        // The lease was hidden and is live again, but the events for its entries lag behind.
+        // A grant with a live lease would be visible, so the counted entry is out of date: the key
+        // was last counted while the lease was not live. This event reports that earlier state, and
+        // the entry reappears when the key is recounted.
         None => Some(EndReason::LeaseExpired),
         // Another owner's grant ranks better, and the conflict is not resolved yet.
         Some(after) if after.holder != before.holder => {
             Some(EndReason::Conflict { winner: after.token })
         }
+        // The same owner has a better grant.
         Some(_) => None,
     }
 }
@@ -232,6 +254,8 @@ fn removal_reason(operation: &Operation, grant: OpId) -> Option<EndReason> {
     match operation {
         Operation::Remove { grants, reason, .. } if grants.contains(&grant) => match reason {
             RemoveReason::LeaseEnded => Some(EndReason::LeaseExpired),
+            // `end_reason` reports a conflict from its record. A loser gets here only if the map no
+            // longer has that record, and is then given the fallback.
             RemoveReason::Given | RemoveReason::Conflict(_) => Some(EndReason::Given),
         },
         Operation::RemoveUnseen { .. } => Some(EndReason::Given),

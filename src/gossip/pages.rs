@@ -10,6 +10,16 @@
 //! | `Since(vector)` | one page of the operations that were applied during a state transfer |
 //!
 //! If the log no longer has the requested operations, the response is the first page of the state.
+//! That begins a *state transfer*, in which the peer fetches the whole map in key order. This node
+//! keeps accepting writes meanwhile, so each page shows a different moment. The peer therefore also
+//! fetches the operations since the first page, which bring all pages up to the same moment:
+//!
+//! ```text
+//! request           response
+//! Beginning         the state up to the key "f", because the log has dropped some operations
+//! After("f")        the rest of the state
+//! Since(vector)     the operations that the first page's version vector does not cover
+//! ```
 
 use quorate_api::NodeId;
 
@@ -53,42 +63,60 @@ impl PageSender<'_> {
         let batches = peer.window.update_size(self.now);
         let window_bytes = self.batch_bytes.saturating_mul(batches);
 
-        let pages = match &part {
+        let pages = match part {
+            PullPart::After(key) => {
+                self.send_state(from, id, &receiver, Some(key), window_bytes, effects);
+                return;
+            }
             // The receiver applies these operations on arrival, so each batch is a message.
             PullPart::Beginning => self.operation_pages(id, &receiver, self.batch_bytes, batches),
             // The receiver buffers these operations, so one message can fill the window.
             PullPart::Since(since) => {
                 let pages_max = 1;
-                self.operation_pages(id, since, window_bytes, pages_max)
+                self.operation_pages(id, &since, window_bytes, pages_max)
             }
-            PullPart::After(_) => Vec::new(),
         };
-        if let Some(last) = pages.last() {
-            let has_more = last.more;
-            self.send_operations(from, pages, effects);
-            if has_more {
-                self.note_full_window(from);
-            }
-            return;
-        }
 
-        // The peer needs a page of the state. But in the middle of a merge, this node has removed
-        // grants on behalf of operations that its version vector does not cover yet. Such a state
-        // must not spread, so the request is left to time out.
+        // Without a page, the log has dropped operations that the peer needs. A state transfer
+        // begins, or begins again.
+        let Some(last) = pages.last() else {
+            let after = None;
+            self.send_state(from, id, &receiver, after, window_bytes, effects);
+            return;
+        };
+
+        let has_more = last.more;
+        self.send_operations(from, pages, effects);
+        if has_more {
+            self.note_full_window(from);
+        }
+    }
+
+    /// Sends the page of the state that follows the key `after`, or else the first page.
+    fn send_state(
+        &mut self,
+        to: NodeId,
+        id: u64,
+        receiver: &VersionVector,
+        after: Option<StateKey>,
+        page_bytes: usize,
+        effects: &mut Effects,
+    ) {
+        // In the middle of a merge, this node has removed grants on behalf of operations that its
+        // version vector does not cover yet. Such a state must not spread, so the request is left
+        // to time out.
         if self.is_merging {
             return;
         }
 
-        // If the peer asked for operations that the log has dropped, it gets the first page.
-        let after = match part {
-            PullPart::After(key) => Some(key),
-            PullPart::Beginning | PullPart::Since(_) => None,
-        };
-        let page = self.state_page(id, &receiver, after, window_bytes);
-        let has_more = page.delta.upto.is_some();
-        effects.push(self.contacts.post(from, Message::State(page)));
-        if has_more {
-            self.note_full_window(from);
+        // A page names the key up to which it reaches, unless it is the last page.
+        let delta = Box::new(self.replica.map.page_for(receiver, after, page_bytes));
+        let is_last_page = delta.upto.is_none();
+
+        let page = StatePage { id, delta, hlc: self.replica.clock.last() };
+        effects.push(self.contacts.post(to, Message::State(page)));
+        if !is_last_page {
+            self.note_full_window(to);
         }
     }
 
@@ -99,13 +127,17 @@ impl PageSender<'_> {
         }
     }
 
-    /// Sends pages of operations. The receiver sends its next request when it gets a page with the
-    /// id of its current one, so only the last page keeps that id. The others get the previous id,
-    /// and the receiver just applies them.
+    /// Sends pages of operations, which all respond to one request.
+    ///
+    /// The receiver applies the operations of a page regardless of its id. But a page with the id
+    /// of the current request also makes the receiver send its next request, or end the pull. Only
+    /// the last page may have that effect, so the others are given the id minus one. Request ids
+    /// count upwards, so the receiver treats those pages as late responses.
     fn send_operations(&self, to: NodeId, pages: Vec<OperationsPage>, effects: &mut Effects) {
         let count = pages.len();
         for (index, mut page) in pages.into_iter().enumerate() {
-            if index + 1 < count {
+            let is_last = index + 1 == count;
+            if !is_last {
                 page.id = page.id.wrapping_sub(1);
             }
             effects.push(self.contacts.post(to, Message::Operations(page)));
@@ -146,17 +178,5 @@ impl PageSender<'_> {
             }
         }
         pages
-    }
-
-    /// Returns the page of the state that follows the key `after`, or else the first page.
-    fn state_page(
-        &self,
-        id: u64,
-        receiver: &VersionVector,
-        after: Option<StateKey>,
-        page_bytes: usize,
-    ) -> StatePage {
-        let delta = Box::new(self.replica.map.page_for(receiver, after, page_bytes));
-        StatePage { id, delta, hlc: self.replica.clock.last() }
     }
 }

@@ -14,6 +14,26 @@
 //! peer removed while the two were apart. This node first has to [pull](crate::sync) what it has
 //! missed. A change of state also updates the leases, because a lease is hidden once the processes
 //! that run its timers have been silent for too long.
+//!
+//! Several messages only pass through here, on their way to other parts of the protocol:
+//!
+//! - A node is [*sure*](crate::certainty) unless it may be missing live entries, because it has
+//!   recently started, paused or lost the majority.
+//! - A *report* says which operations a node has applied, and names its *side*: the set of nodes
+//!   that it reaches. A [*round*](crate::round) collects reports until every reachable peer has
+//!   seen some change, such as the expiry of a lease.
+//! - The [*arbiter*](crate::reservations) of a name is the node that the others ask for a
+//!   reservation before they grant the name, so that two of them do not grant it simultaneously.
+//!
+//! A new process is empty, and serves no clients until it has its peers' state. [`Startup`] decides
+//! when that is, from what this file tells it about each peer:
+//!
+//! 1. The peer's process exists (`note_process`), so it is asked for its *phase* (`ask_phase`).
+//! 2. The peer is either starting too (`note_report`), or is serving (`note_serving`).
+//! 3. Pages of the peer's state arrive (`note_progress`) until the pull ends (`stop_waiting_for`).
+//!
+//! `update` then ends the startup (`is_over`) if nothing is left to wait for, or on a timeout. For
+//! a node that joins a cluster, the timeouts begin only when it has become a member (`admit`).
 
 use std::collections::BTreeSet;
 
@@ -114,7 +134,7 @@ impl PeerHandler<'_> {
             }
             Message::Reserved { granted, deferred, removed } => {
                 self.claims.on_reserved(from, &granted, &deferred, &removed, effects);
-                // The arbiter may know of a grant that this node lacks.
+                // An arbiter that has deferred a request may know of a grant that this node lacks.
                 if !deferred.is_empty() {
                     self.pull_from(from, effects);
                 }
@@ -151,6 +171,7 @@ impl PeerHandler<'_> {
         let wants_reply = false;
         self.sync().on_vector(from, version.clone(), wants_reply, effects);
 
+        // The read is either this process's question about the peer's phase, or a client's.
         if read == STARTUP_READ {
             self.startup.note_serving(from, version, self.now);
         } else {
@@ -222,9 +243,10 @@ impl PeerHandler<'_> {
             return;
         }
 
-        // The heartbeats show that the peer has created operations that this node still lacks. The
-        // pull may have been served by the peer's next incarnation, which has lost them in its
-        // restart.
+        // The heartbeats may show that the peer has created operations that this node still lacks.
+        // For example, the peer has lost them in a restart, and its new process has served the
+        // pull. The peer then stays `CatchingUp`. Each tick queues another pull from such a peer,
+        // and the check is repeated when that pull is complete.
         if let Some(incarnation) = peer.incarnation
             && self
                 .contacts
@@ -235,9 +257,12 @@ impl PeerHandler<'_> {
         }
 
         peer.liveness = Liveness::Alive;
+
+        // A starting process that has the state of a sure peer need not wait to become sure itself.
         if is_sure {
             self.contacts.certainty.note_sure_state();
         }
+
         self.update_leases();
     }
 }

@@ -21,9 +21,11 @@ use std::ops::Range;
 
 use crate::clock::Now;
 
-/// A peer is stalled if it has confirmed nothing new for a round trip plus this time. A full link
-/// usually delays a confirmation by less. A large write usually waits longer before it is rejected,
-/// so the stall is noticed first.
+/// A peer is stalled if it has confirmed nothing new for a round trip plus this time.
+///
+/// The value lies between two bounds. It is longer than the usual delay on a link that is merely
+/// full, so that a healthy peer does not count as stalled. It is shorter than the usual wait of a
+/// large write, so that the write stops waiting for a faulty peer before it would be rejected.
 const STALLED_AFTER_MS: u64 = 300;
 /// A peer that has confirmed nothing new for a round trip plus this time has to catch up. After a
 /// shorter stall, its backlog is small enough for a write to wait for it.

@@ -159,13 +159,17 @@ fn is_ready(peer: &Peer, last: u64) -> bool {
 /// Returns the next batches for a peer, up to its window, and advances `pushed` past them.
 fn fill_window(peer: &mut Peer, replica: &Replica, now: Now) -> Vec<Vec<Operation>> {
     let last = replica.own_number();
-    let own = VersionVector::from_iter([(replica.incarnation, last)]);
+
+    // The log returns the operations that one version vector covers and another does not. A process
+    // pushes only its own operations, so both vectors name only its incarnation.
+    let own_up_to = |number| VersionVector::from_iter([(replica.incarnation, number)]);
+    let created = own_up_to(last);
 
     let batches_max = peer.window.update_size(now);
     let mut batches = Vec::new();
     while peer.pushed < last && batches.len() < batches_max {
-        let pushed = VersionVector::from_iter([(replica.incarnation, peer.pushed)]);
-        let Some(batch) = replica.log.next_batch(&own, &pushed, BATCH_BYTES_MAX) else {
+        let pushed = own_up_to(peer.pushed);
+        let Some(batch) = replica.log.next_batch(&created, &pushed, BATCH_BYTES_MAX) else {
             // Skip operations that are no longer kept. The peer notices the gap and pulls.
             peer.pushed = last;
             break;
