@@ -34,7 +34,7 @@ use super::connection::{Connection, from_payload, to_payload};
 use super::fault::Direction;
 use super::identity::Purpose;
 use super::link_responder::LARGE_LEN;
-use super::link_table::{LinkTable, Measurement, PeerLinks, TrafficDuringProbe};
+use super::link_table::{DialledBy, LinkTable, Measurement, PeerLinks, TrafficDuringProbe};
 use super::shared::DialError;
 use super::transport::{DIAL_TIMEOUT, PeerTransport};
 
@@ -238,7 +238,7 @@ impl PeerMonitor {
             let report = response?;
 
             let table = &transport.shared.link_table;
-            table.send_if_modified(|table| table.receive(*peer, report, Direction::Outgoing));
+            table.send_if_modified(|table| table.receive(*peer, report, DialledBy::ThisNode));
 
             // Exchange sooner if the table has changed, or if a probe is counting the exchanges.
             sleep(PAUSE_MIN).await;

@@ -12,8 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, from_payload, to_payload};
-use super::fault::Direction;
-use super::link_table::LinkTable;
+use super::link_table::{DialledBy, LinkTable};
 
 /// The length of a probe's message. It exceeds a jumbo frame, so it needs packets of the full size
 /// on any network. It fits into TCP's initial congestion window, so it takes one round trip.
@@ -43,9 +42,7 @@ async fn respond(mut connection: Connection, table: watch::Sender<LinkTable>) {
             }
         } else if let Ok(report) = from_payload(&payload) {
             has_carried_reports = true;
-            table.send_if_modified(|table| {
-                table.receive(connection.peer, report, Direction::Incoming)
-            });
+            table.send_if_modified(|table| table.receive(connection.peer, report, DialledBy::Peer));
             payload = to_payload(&table.borrow().report_for(connection.peer)).into();
         }
 

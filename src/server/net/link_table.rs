@@ -33,8 +33,11 @@ use tokio::time::Instant;
 
 use super::fault::Direction;
 
-/// The state of the link from one node to another. The last four variants are the stages of a
-/// probe, in order: a probe's result is the furthest stage that it has reached.
+/// The state of the link from one node to another.
+///
+/// A probe opens a connection, sends a large message, and waits for its echo. Its result starts as
+/// `NoConnection`, and moves on to the next variant with each step that succeeds. A probe that
+/// times out is thus left with the name of the step that has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measurement {
     /// The link has not been measured in the present round.
@@ -82,14 +85,28 @@ impl LinkReport {
     }
 }
 
-/// The traffic with a peer that has passed over other connections since a probe began. Both arrays
-/// are indexed by [`Direction`].
+/// The two links between a node and its peer, from the node's point of view.
+#[derive(Clone, Copy)]
+struct LinkPair {
+    to_peer: Measurement,
+    from_peer: Measurement,
+}
+
+/// The end that has dialled a connection for reports. Each end dials one, and reports travel over
+/// both connections in both directions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DialledBy {
+    ThisNode,
+    Peer,
+}
+
+/// The traffic with a peer that has passed over other connections since a probe began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TrafficDuringProbe {
-    /// The number of exchanges on the connection that this node has dialled, and on the one that
-    /// the peer has dialled. They are the clock by which the probe times out.
+    /// The number of exchanges on each connection, indexed by [`DialledBy`]. They are the clock by
+    /// which the probe times out.
     pub exchanges: [u32; 2],
-    /// True if a message at least as large as the probe's has been sent, and received.
+    /// True if a message at least as large as the probe's has passed, indexed by its [`Direction`].
     pub large_messages: [bool; 2],
 }
 
@@ -158,8 +175,8 @@ impl LinkTable {
     pub fn has_hidden_member(&self) -> bool {
         for peer in self.peers.values().filter(|peer| peer.is_heard) {
             let Some(report) = &peer.report else { continue };
-            for (&node, &[outgoing, _]) in &report.links {
-                let is_heard_by_peer = outgoing != Measurement::Silent;
+            for (&node, &[link_to_node, _]) in &report.links {
+                let is_heard_by_peer = link_to_node != Measurement::Silent;
                 if is_heard_by_peer && self.peers.contains_key(&node) && !self.hears(node) {
                     return true;
                 }
@@ -211,8 +228,8 @@ impl LinkTable {
             return Measurement::Works;
         }
 
-        let by_sender = self.links_according_to(from, to).map(|[outgoing, _]| outgoing);
-        let by_receiver = self.links_according_to(to, from).map(|[_, incoming]| incoming);
+        let by_sender = self.links_according_to(from, to).map(|links| links.to_peer);
+        let by_receiver = self.links_according_to(to, from).map(|links| links.from_peer);
         match (by_sender, by_receiver) {
             // Silence affects both ends. If only the sender reports it, one of the two reports is
             // a moment out of date.
@@ -223,25 +240,33 @@ impl LinkTable {
         }
     }
 
-    /// Returns `[link to other, link from other]` according to `node`. Returns `None` if this node
-    /// has no current statement from `node` about them.
-    fn links_according_to(&self, node: NodeId, other: NodeId) -> Option<[Measurement; 2]> {
-        if node != self.me {
-            return self.heard_peer(node)?.report.as_ref()?.links.get(&other).copied();
+    /// Returns the links between `node` and its `peer`, according to `node`. Returns `None` if this
+    /// node has no current statement from `node` about them.
+    fn links_according_to(&self, node: NodeId, peer: NodeId) -> Option<LinkPair> {
+        if node == self.me {
+            return self.own_links(peer);
         }
 
-        let peer = self.peers.get(&other)?;
+        let report = self.heard_peer(node)?.report.as_ref()?;
+        let [to_peer, from_peer] = *report.links.get(&peer)?;
+        Some(LinkPair { to_peer, from_peer })
+    }
+
+    /// Returns the links between this node and a peer, or `None` if the table lacks that peer.
+    fn own_links(&self, node: NodeId) -> Option<LinkPair> {
+        let peer = self.peers.get(&node)?;
         if !peer.is_heard {
-            return Some([Measurement::Silent; 2]);
+            return Some(LinkPair { to_peer: Measurement::Silent, from_peer: Measurement::Silent });
         }
 
-        // Only the peer can measure the link from it. If its report calls this node silent, that is
-        // out of date, because the two have just exchanged reports.
-        let incoming = match self.links_according_to(other, self.me) {
-            None | Some([Measurement::Silent, _]) => Measurement::Unknown,
-            Some([reported, _]) => reported,
+        // Only the peer can measure its link to this node. If its report calls this node silent,
+        // that is out of date, because the two have just exchanged reports.
+        let reported = self.links_according_to(node, self.me).map(|links| links.to_peer);
+        let from_peer = match reported {
+            None | Some(Measurement::Silent) => Measurement::Unknown,
+            Some(measurement) => measurement,
         };
-        Some([peer.measured, incoming])
+        Some(LinkPair { to_peer: peer.measured, from_peer })
     }
 }
 
@@ -276,8 +301,8 @@ impl LinkTable {
             // A new peer is presumed to be heard before its first report. Leave it out, or the
             // receiver would take that presumption for evidence that the peer is alive.
             let is_presumed = peer.is_heard && peer.report.is_none();
-            if !is_presumed && let Some(measurements) = self.links_according_to(self.me, node) {
-                links.insert(node, measurements);
+            if !is_presumed && let Some(pair) = self.own_links(node) {
+                links.insert(node, [pair.to_peer, pair.from_peer]);
             }
         }
 
@@ -289,13 +314,12 @@ impl LinkTable {
         }
     }
 
-    /// Records a report from `node`. `dialled` is `Outgoing` if this node has dialled the
-    /// connection. Returns whether to wake the tasks that wait on the table.
+    /// Records a report from `node`. Returns whether to wake the tasks that wait on the table.
     pub(super) fn receive(
         &mut self,
         node: NodeId,
         mut report: LinkReport,
-        dialled: Direction,
+        dialled_by: DialledBy,
     ) -> bool {
         let change_count_before = self.change_count;
 
@@ -322,11 +346,11 @@ impl LinkTable {
 
         peer.heard_at = Instant::now();
         peer.report = Some(report);
-        if dialled == Direction::Outgoing {
+        if dialled_by == DialledBy::ThisNode {
             peer.is_connected = true;
         }
         if let Some(traffic) = &mut peer.probe {
-            traffic.exchanges[dialled as usize] += 1;
+            traffic.exchanges[dialled_by as usize] += 1;
         }
 
         peer.is_probed() || self.change_count != change_count_before
@@ -368,21 +392,20 @@ impl LinkTable {
         }
     }
 
-    /// Records the stage that a probe has reached. `probe_round` is the round in which the probe
-    /// began. The result is ignored if a silent peer has returned meanwhile, which discards the
-    /// probe.
-    pub(super) fn end_probe(&mut self, node: NodeId, probe_round: u64, reached: Measurement) {
+    /// Records the result of a probe that began in `probe_round`. The result is ignored if a silent
+    /// peer has returned meanwhile, which discards the probe.
+    pub(super) fn end_probe(&mut self, node: NodeId, probe_round: u64, result: Measurement) {
         debug_assert!(probe_round <= self.round, "probed in round {probe_round} of {}", self.round);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let Some(traffic) = peer.probe.take() else { return };
 
         let has_passed = |direction: Direction| traffic.large_messages[direction as usize];
-        let mut measured = match reached {
+        let mut measured = match result {
             // A saturated link can starve a new connection. If other large messages have passed
             // in the same direction meanwhile, the link works.
             Measurement::MessageLost if has_passed(Direction::Outgoing) => Measurement::Works,
             Measurement::EchoLost if has_passed(Direction::Incoming) => Measurement::Works,
-            reached => reached,
+            other => other,
         };
 
         // The probe may have succeeded before the fault that began the present round.
@@ -420,7 +443,7 @@ mod tests {
             let mut table = probing();
             table.begin_round(1);
             table.end_probe(2, probed_in, Measurement::Works);
-            table.receive(2, report(reported_in), Direction::Incoming);
+            table.receive(2, report(reported_in), DialledBy::Peer);
             assert_eq!((table.is_proven(1, 2), table.is_broken(1, 2)), (is_proven, false));
         }
     }
@@ -430,7 +453,7 @@ mod tests {
         let mut table = probing();
         table.record_silence(2);
         assert!(table.is_broken(1, 2));
-        table.receive(2, report(0), Direction::Incoming);
+        table.receive(2, report(0), DialledBy::Peer);
         table.end_probe(2, 0, Measurement::NoConnection);
         assert!(!table.is_broken(1, 2));
     }
@@ -466,11 +489,7 @@ mod tests {
     fn with_report_about_third(links: [Measurement; 2]) -> LinkTable {
         let mut table = LinkTable::new(1);
         table.set_peers(&[(2, String::new()), (3, String::new())].into());
-        table.receive(
-            2,
-            LinkReport { links: [(3, links)].into(), ..report(0) },
-            Direction::Incoming,
-        );
+        table.receive(2, LinkReport { links: [(3, links)].into(), ..report(0) }, DialledBy::Peer);
         table
     }
 
@@ -494,7 +513,7 @@ mod tests {
     fn a_silent_peer_and_the_round_of_a_report_end_all_proofs_but_no_failure() {
         let causes: [fn(&mut LinkTable); 2] = [
             |table| table.record_silence(3),
-            |table| _ = table.receive(3, LinkReport { from: 3, ..report(1) }, Direction::Incoming),
+            |table| _ = table.receive(3, LinkReport { from: 3, ..report(1) }, DialledBy::Peer),
         ];
         for begin_round in causes {
             let mut proven = with_report_about_third([Measurement::Works; 2]);
