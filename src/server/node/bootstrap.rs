@@ -7,7 +7,11 @@
 //! - If a seed's membership includes this node's disk id (a random id that is stored in the data
 //!   directory), the node is a member, and is done.
 //! - If a seed belongs to a cluster, the node asks that cluster's leader to add it.
-//! - If exactly the expected number of nodes respond, and all are empty, they bootstrap a cluster.
+//! - If exactly the expected number of nodes respond, and all are empty, they *bootstrap* (create)
+//!   a cluster. `new_cluster.rs` describes how they agree on it.
+//!
+//! Each step returns either the cluster's [`ClusterRecord`], which ends the search, or a [`Delay`],
+//! which tells the operator what the node waits for. A delay is never fatal: another round follows.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -39,17 +43,8 @@ const LOG_AFTER: Duration = Duration::from_secs(3);
 /// it.
 const VETO_DURATION: Duration = Duration::from_secs(10);
 
-/// A node with an empty disk, which is looking for its cluster. Invariants:
-///
-/// - The node commits to one proposal at a time, even across restarts. Otherwise a change in DNS
-///   could make it an initial member of two clusters.
-/// - A coordinator keeps its proposal only in memory, and never resumes an abandoned one. A
-///   proposal that is missing from its coordinator's response can therefore never succeed.
-/// - A round of requests begins after the previous round has ended, so that every response is newer
-///   than this node's commitment. An older response of the coordinator would lack the proposal, and
-///   make it look abandoned.
-/// - The node never has both a commitment and a proposal of its own. Its response can show only
-///   one proposal, and the other nodes would conclude that the node has abandoned the other one.
+/// A node with an empty disk, which is looking for its cluster. It polls its seeds, and
+/// responds to the polls of other nodes. `new_cluster.rs` has its invariants during a bootstrap.
 #[derive(Clone)]
 pub struct Newcomer {
     pub env: Env,
@@ -82,61 +77,8 @@ impl Delay {
     }
 }
 
+/// Polling the seeds.
 impl Newcomer {
-    /// Returns this node's response to another node's poll.
-    pub fn respond(&self) -> SeedResponse {
-        let proposal = match self.identity.current().commitment {
-            Some(commitment) => Some(commitment),
-            None => self.own_proposal.borrow().clone(),
-        };
-
-        SeedResponse::Bootstrapping(EmptyNode {
-            disk: self.disk,
-            seeds: self.config.seeds.clone(),
-            objection: self.objection(),
-            expected: self.config.expected_nodes(),
-            proposal,
-        })
-    }
-
-    /// Returns the reason why this node must not bootstrap a cluster, if there is one.
-    pub(super) fn objection(&self) -> Option<String> {
-        let name = &self.name;
-
-        // A cluster may have grown beyond its seeds. If the seeds then lose their disks, only the
-        // dials of the remaining members show that the cluster still exists.
-        let last_dial_by_member = self.transport.rejections().borrow().claimed;
-        if let Some((peer, dialled_at)) = last_dial_by_member
-            && dialled_at.elapsed() < VETO_DURATION
-        {
-            return Some(format!(
-                "server {peer} considers server {name} a member of a running cluster, but the disk \
-                 of server {name} is empty: add servers of that cluster to --seeds. \
-                 {RESTORE_ADVICE}"
-            ));
-        }
-
-        // A new cluster gets a random id, so it can never be the one that the operator has named.
-        if let Some(id) = &self.config.cluster_id {
-            return Some(format!(
-                "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
-                 --cluster-id {id}: add a server of that cluster to --seeds, or restore a backup \
-                 (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
-            ));
-        }
-
-        // A single seed may be a DNS name, which does not say how many nodes to wait for.
-        if self.config.expected_nodes().is_none() {
-            return Some(format!(
-                "server {name} has a single seed, so it only joins, and that seed is not in a \
-                 cluster yet. To bootstrap a new cluster, start all of its servers with \
-                 --bootstrap-expect and their number"
-            ));
-        }
-
-        None
-    }
-
     /// Waits until this node has a cluster. In the meantime, `delay_reason` says what it is
     /// waiting for.
     pub async fn find_cluster(&self, delay_reason: &watch::Sender<String>) -> ClusterRecord {
@@ -162,38 +104,24 @@ impl Newcomer {
         }
     }
 
-    /// Returns a request that only asks for the recipient's state.
-    fn poll_request(&self) -> SeedRequest {
-        SeedRequest {
-            disk: self.disk,
-            cluster: self.config.cluster_id.clone(),
-            replaces: self.config.replaces,
-            stays_learner: self.config.is_learner,
-            join_at: None,
-        }
-    }
-
-    /// Returns a request that asks the leader to add this node at `address`.
-    fn join_request(&self, address: String) -> SeedRequest {
-        SeedRequest { join_at: Some(address), ..self.poll_request() }
-    }
-
-    /// Runs one round of requests, and remembers the nodes that have responded.
+    /// Runs one round of requests. `observations` holds the nodes that have responded in earlier
+    /// rounds, and is brought up to date.
     async fn run_round(&self, observations: &mut Observations) -> PollRound {
         let mut round = self.poll_seeds().await;
 
-        // A node of an earlier round may have dropped out of DNS, but still be running. Keep only
-        // the nodes that have not responded in this round, and poll them at their old addresses.
+        // A node of an earlier round may have dropped out of DNS, but still be running. Reduce the
+        // observations to the nodes that are missing from this round, and poll their old addresses.
         observations.retain(|_, observation| !round.has_node(&observation.name));
         self.poll_missing(&mut round, observations).await;
 
+        // Put the nodes that have responded back on record, with their present state.
         for (address, reply) in &round.nodes {
             // Another node may have taken over the address of a missing member. The member's
             // cluster still exists, so the member has to stay on record.
-            let hides_member = observations
+            let is_address_of_missing_member = observations
                 .get(address)
                 .is_some_and(|earlier| earlier.has_cluster && !round.has_node(&earlier.name));
-            if hides_member {
+            if is_address_of_missing_member {
                 continue;
             }
 
@@ -247,8 +175,9 @@ impl Newcomer {
             match result {
                 Ok(reply) => round.add(address, reply),
 
-                // When there are too many empty nodes, `check_count` advises the operator to stop
-                // some. Those nodes must be forgotten, or they could block the bootstrap.
+                // A refused connection shows that the process has stopped. If there are too many
+                // empty nodes, the operator is advised to stop some, and those must not go on to
+                // block the bootstrap.
                 Err(DialError::Unreachable(error))
                     if error.kind() == ErrorKind::ConnectionRefused
                         && !missing[&address].has_cluster =>
@@ -263,6 +192,20 @@ impl Newcomer {
         }
     }
 
+    /// Returns a request that only asks for the recipient's state.
+    fn poll_request(&self) -> SeedRequest {
+        SeedRequest {
+            disk: self.disk,
+            cluster: self.config.cluster_id.clone(),
+            replaces: self.config.replaces,
+            stays_learner: self.config.is_learner,
+            join_at: None,
+        }
+    }
+}
+
+/// Acting on the responses.
+impl Newcomer {
     /// Joins or bootstraps a cluster, if the responses of a round allow it.
     async fn join_or_bootstrap(
         &self,
@@ -270,6 +213,7 @@ impl Newcomer {
         observations: &Observations,
         started_at: Instant,
     ) -> Result<ClusterRecord, Delay> {
+        // Look for signs of an existing cluster. Only the last leader and rejection are kept.
         let mut leader = None;
         let mut rejection = round.rejection.clone();
         for (_, reply) in &round.nodes {
@@ -312,7 +256,8 @@ impl Newcomer {
 
     /// Asks the leader to add this node at `address` (protocol T10).
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
-        // The first request changes nothing. It returns the members that this node has to reach.
+        // Poll the leader first, to learn which members this node has to reach. If the leader
+        // responds in any other way, that response is handled below like one to the join.
         let mut reply = ask(&self.transport, leader, &self.poll_request()).await;
         if let Ok(SeedReply { response: SeedResponse::Leader { others, .. }, .. }) = &reply {
             self.check_reachable(others).await?;
@@ -330,6 +275,11 @@ impl Newcomer {
                  reachable over TCP from here"
             ))),
         }
+    }
+
+    /// Returns a request that asks the leader to add this node at `address`.
+    fn join_request(&self, address: String) -> SeedRequest {
+        SeedRequest { join_at: Some(address), ..self.poll_request() }
     }
 
     /// Checks that the members at these addresses respond. If a voter could reach only the leader,
@@ -361,6 +311,65 @@ impl Newcomer {
             ));
         }
         Ok(record)
+    }
+}
+
+/// Responding to the polls of other nodes.
+impl Newcomer {
+    /// Returns this node's response to another node's poll.
+    pub fn respond(&self) -> SeedResponse {
+        // During a bootstrap, the other nodes watch for this node's commitment or proposal.
+        let proposal = match self.identity.current().commitment {
+            Some(commitment) => Some(commitment),
+            None => self.own_proposal.borrow().clone(),
+        };
+
+        SeedResponse::Bootstrapping(EmptyNode {
+            disk: self.disk,
+            seeds: self.config.seeds.clone(),
+            objection: self.objection(),
+            expected: self.config.expected_nodes(),
+            proposal,
+        })
+    }
+
+    /// Returns the reason why this node must not bootstrap a cluster, if there is one. The other
+    /// nodes get it in the response to their polls, and then do not bootstrap either.
+    pub(super) fn objection(&self) -> Option<String> {
+        let name = &self.name;
+
+        // A cluster may have grown beyond its seeds. If the seeds then lose their disks, only the
+        // dials of the remaining members show that the cluster still exists.
+        let last_dial_by_member = self.transport.rejections().borrow().claimed;
+        if let Some((peer, dialled_at)) = last_dial_by_member
+            && dialled_at.elapsed() < VETO_DURATION
+        {
+            return Some(format!(
+                "server {peer} considers server {name} a member of a running cluster, but the disk \
+                 of server {name} is empty: add servers of that cluster to --seeds. \
+                 {RESTORE_ADVICE}"
+            ));
+        }
+
+        // A new cluster gets a random id, so it can never be the one that the operator has named.
+        if let Some(id) = &self.config.cluster_id {
+            return Some(format!(
+                "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
+                 --cluster-id {id}: add a server of that cluster to --seeds, or restore a backup \
+                 (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
+            ));
+        }
+
+        // A single seed may be a DNS name, which does not say how many nodes to wait for.
+        if self.config.expected_nodes().is_none() {
+            return Some(format!(
+                "server {name} has a single seed, so it only joins, and that seed is not in a \
+                 cluster yet. To bootstrap a new cluster, start all of its servers with \
+                 --bootstrap-expect and their number"
+            ));
+        }
+
+        None
     }
 }
 

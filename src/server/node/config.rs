@@ -256,9 +256,9 @@ pub struct Config {
     pub advertise_peer: Option<String>,
     /// The only cluster that this node may belong to. If set, the node never bootstraps a cluster.
     pub cluster_id: Option<String>,
-    /// Whether this node, if its disk is empty, asks to replace the member with the same name.
+    /// True if this node, when its disk is empty, asks to replace the member with the same name.
     pub replaces: bool,
-    /// Whether this node joins without a vote.
+    /// True if this node joins without a vote.
     pub is_learner: bool,
 
     /// The protocol versions that this node supports.
@@ -266,11 +266,11 @@ pub struct Config {
     /// The mode of requests that do not name one.
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
-    /// How long this node fails `/readyz` before it stops.
+    /// The time for which this node fails `/readyz` before it stops.
     pub drain: Duration,
     pub election_timeout: Duration,
-    /// How long a node with an empty disk waits to be contacted by an existing cluster before it
-    /// bootstraps a new one. ("Found" as in founding a cluster.)
+    /// The time that a node with an empty disk waits to be contacted by an existing cluster before
+    /// it bootstraps a new one. ("Found" as in founding a cluster.)
     pub found_after: Duration,
 
     /// The memory budget, in bytes.
@@ -286,7 +286,7 @@ pub struct Config {
     pub allowed_hosts: Vec<String>,
     pub security: Security,
 
-    /// Whether clients may inject faults through `/v1/faults`.
+    /// True if clients may inject faults through `/v1/faults`.
     pub faults_enabled: bool,
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
@@ -362,40 +362,49 @@ impl TryFrom<ServeArgs> for Config {
             check_advertised_url(url, &security)?;
         }
 
+        let advertise_http = args.advertise_http.map(|url| url.trim_end_matches('/').to_owned());
+
+        // A deployment manifest sets the variable to an empty string until the id is known.
+        let cluster_id = args.cluster_id.filter(|id| !id.is_empty());
+
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let bugs = args.inject_bug.into_iter().collect();
+        #[cfg(not(any(test, feature = "injected-bugs")))]
+        let bugs = InjectedBugs::default();
+
         Ok(Self {
             name: args.name,
             http: args.http,
             peer: args.peer,
-            advertise_http: args.advertise_http.map(|url| url.trim_end_matches('/').to_owned()),
+            advertise_http,
             data: args.data,
             seeds: args.seeds,
             bootstrap_expect: args.bootstrap_expect,
             remove_dead_after: args.remove_dead_after_ms.map(Duration::from_millis),
             min_voters: args.min_voters,
             advertise_peer: args.advertise_peer,
-            // A deployment manifest sets the variable to an empty string until the id is known.
-            cluster_id: args.cluster_id.filter(|id| !id.is_empty()),
+            cluster_id,
             replaces: args.replace,
             is_learner: args.learner,
             versions,
+
             mode: args.mode,
             conflicts: args.conflicts,
             drain: Duration::from_millis(args.drain_ms),
             election_timeout: Duration::from_millis(args.election_timeout_ms),
             found_after: Duration::from_millis(args.found_after_ms),
+
             memory: args.memory.or_else(cgroup_limit).unwrap_or(BUDGET_DEFAULT),
             max_in_flight: args.max_in_flight as usize,
             max_streams: args.max_streams.map(|max| max as usize),
             allowed_origins: args.allow_origin,
             allowed_hosts: args.allow_host,
             security,
+
             faults_enabled: args.enable_faults,
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
-            #[cfg(any(test, feature = "injected-bugs"))]
-            bugs: args.inject_bug.into_iter().collect(),
-            #[cfg(not(any(test, feature = "injected-bugs")))]
-            bugs: InjectedBugs::default(),
+            bugs,
             thresholds: None,
             watch_history: usize::MAX,
         })

@@ -10,7 +10,7 @@ use bytesize::ByteSize;
 
 use crate::limits::BUDGET_MIN;
 
-/// Maximum length of a node name, which is that of a DNS label.
+/// Maximum length of a node name. It is that of a DNS *label*, one part of a name between dots.
 const NAME_LEN_MAX: usize = 63;
 /// Maximum number of characters that a default name takes from the host name. With the longest
 /// prefix and suffix, as in `node-…-65535`, the name stays within [`NAME_LEN_MAX`].
@@ -21,7 +21,8 @@ const ADDRESS_LEN_MAX: usize = 260;
 const DEFAULT_PEER_PORT: u16 = 7501;
 
 /// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
-/// those of clap's own parser.
+/// those of clap's own parser. `T` is the type of the flag's field, and the traits of the returned
+/// closure are those that clap requires.
 pub fn number<T: TryFrom<u64> + 'static>(
     bounds: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
@@ -50,8 +51,8 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
         return Ok(bytes);
     }
 
-    // The message gives the minimum in both units. A MB is smaller than a MiB, so an operator who
-    // typed the number of MiB with the unit MB would be rejected again.
+    // The message gives the minimum in both units, because they are easily confused, and the same
+    // number of MB would be too little.
     let mebibytes = BUDGET_MIN / (1024 * 1024);
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
     Err(format!(
@@ -70,10 +71,15 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
 
+    // Remove only the star, and keep the dot.
     let pattern = if text.starts_with("*.") { &text[1..] } else { text };
+
     let has_valid_chars = pattern.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-    let has_label = pattern.bytes().any(|b| b != b'.');
-    if has_valid_chars && has_label { Ok(pattern.to_owned()) } else { Err(EXPECTED.to_owned()) }
+    let has_only_dots = pattern.bytes().all(|b| b == b'.');
+    if !has_valid_chars || has_only_dots {
+        return Err(EXPECTED.to_owned());
+    }
+    Ok(pattern.to_owned())
 }
 
 /// Parses the name of a node. It must be a valid DNS label, because it is part of the DNS name in
@@ -117,14 +123,21 @@ pub fn host_name() -> String {
 /// the default is appended, so that several nodes on one machine get different names. For
 /// example, the host `db1.example.com` gives `db1` with port 7501, and `db1-7502` with port 7502.
 pub fn default_name(host: &str, peer_port: u16) -> String {
-    let label = host.split('.').next().unwrap_or_default();
-    let label = label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let label = format!("{label:.HOST_LABEL_LEN_MAX$}");
+    let first_label = host.split('.').next().unwrap_or_default();
+    let mut label = first_label.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+
+    // Only ASCII is left, so the cut cannot split a character.
+    label.truncate(HOST_LABEL_LEN_MAX);
 
     // The prefix makes a valid name of a label that has only digits, or that begins with a hyphen.
-    let candidates = [label.as_str(), &format!("node-{label}")];
-    let valid = candidates.into_iter().find(|name| node_name(name).is_ok());
-    let name = valid.unwrap_or("node");
+    let prefixed = format!("node-{label}");
+    let name = if node_name(&label).is_ok() {
+        label.as_str()
+    } else if node_name(&prefixed).is_ok() {
+        prefixed.as_str()
+    } else {
+        "node"
+    };
 
     if peer_port == DEFAULT_PEER_PORT { name.to_owned() } else { format!("{name}-{peer_port}") }
 }

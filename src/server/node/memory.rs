@@ -1,9 +1,9 @@
-//! The process's dealings with the operating system about memory. There are two:
+//! Returns freed memory to the operating system, and finds out how much memory the process may use.
 //!
-//! - [`purge_in_background`] returns freed memory to the system. The allocator, mimalloc, keeps
-//!   freed memory for reuse, and calls its later return a *purge*.
-//! - [`cgroup_limit`] finds out how much memory the process may use, for example in a container.
-//!   That is the default for `--memory`.
+//! - The allocator, mimalloc, keeps freed memory for reuse, and *purges* it (returns it to the
+//!   system) after a delay. [`purge_in_background`] moves that slow work to a thread of its own.
+//! - Linux limits the memory of a container through its *cgroup* (control group), a node in a tree
+//!   of process groups. [`cgroup_limit`] reads that limit, which is the default for `--memory`.
 
 #![allow(unsafe_code)]
 #![allow(
@@ -12,19 +12,29 @@
     reason = "the allocator belongs to the process, not to a node"
 )]
 
+use std::ffi::c_long;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_init};
 
-/// The number of the option `mi_option_purge_delay` in mimalloc.h, which the bindings lack. The
-/// option sets how many milliseconds freed memory is kept before it is purged.
+// The bindings lack these two options, so their numbers are copied from mimalloc.h.
 const OPTION_PURGE_DELAY: mi_option_t = 15;
-/// The number of the option `mi_option_page_max_reclaim`. mimalloc allocates from *pages*, each of
-/// which holds blocks of one size. A thread gives up a page when it is full, and may reclaim it
-/// later. The option limits the pages of each block size up to which a thread does so.
 const OPTION_PAGE_MAX_RECLAIM: mi_option_t = 41;
+
+/// The time that mimalloc keeps freed memory before it purges by itself. It is so long that the
+/// background thread always comes first.
+const PURGE_DELAY_MS: c_long = 60 * 60 * 1_000;
+
+/// Maximum number of pages for each block size up to which a thread reclaims pages. This is
+/// mimalloc's own limit for thread pools.
+///
+/// mimalloc allocates from *pages*, each of which holds blocks of one size. A thread gives up a
+/// page when it is full, and *reclaims* it (owns it again) when it frees a block in it. Only the
+/// owner can release a page. So if another thread frees the last block and the server then falls
+/// idle, the page is never purged. By default, there is no limit on the number of such pages.
+const RECLAIMED_PAGES_MAX: c_long = 32;
 
 /// The time between two purges by the background thread.
 const PURGE_PERIOD: Duration = Duration::from_secs(1);
@@ -35,16 +45,10 @@ const PURGE_PERIOD: Duration = Duration::from_secs(1);
 /// By default, mimalloc returns memory in whichever thread allocates next. That can take 100 ms,
 /// and if the thread holds the lock of the `ap` registry, all `ap` requests wait for it.
 pub fn purge_in_background() {
-    // With a delay of an hour, the other threads leave the work to the new thread.
-    let one_hour_ms = 60 * 60 * 1_000;
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
-    unsafe { mi_option_set_default(OPTION_PURGE_DELAY, one_hour_ms) };
-
-    // By default, a thread reclaims any number of pages as it frees blocks in them, and then only
-    // that thread can release those pages. If another thread frees a page's last block and the
-    // server falls idle, the page is never purged. 32 is mimalloc's own limit for thread pools.
+    unsafe { mi_option_set_default(OPTION_PURGE_DELAY, PURGE_DELAY_MS) };
     // SAFETY: as above.
-    unsafe { mi_option_set_default(OPTION_PAGE_MAX_RECLAIM, 32) };
+    unsafe { mi_option_set_default(OPTION_PAGE_MAX_RECLAIM, RECLAIMED_PAGES_MAX) };
 
     std::thread::spawn(|| {
         // SAFETY: any thread may initialise itself. Without that, it would collect nothing.
@@ -67,7 +71,8 @@ pub fn cgroup_limit() -> Option<usize> {
 }
 
 /// Returns the smallest limit of a cgroup and its ancestors, since all of them apply. `root` is the
-/// mount point of the cgroups, and `groups` has lines of the form `ID:CONTROLLER:PATH`:
+/// mount point of the cgroups. `groups` lists the cgroups of the process, in lines of the form
+/// `ID:CONTROLLER:PATH`. Each line leads to a file with the limit:
 ///
 /// ```text
 /// 0::/pod/node          version 2: ROOT/pod/node/memory.max
@@ -87,7 +92,8 @@ fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
         };
 
         // The search includes the root, because a container may see its own cgroup there.
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+        let own_group = Path::new(path.trim_start_matches('/'));
+        for group in own_group.ancestors() {
             if let Some(limit) = read_limit(&tree.join(group).join(file)) {
                 limits.push(limit);
             }

@@ -1,9 +1,13 @@
 //! Lets nodes with empty disks agree on a new cluster (protocol T4).
 //!
-//! A bootstrap is a two-phase commit. The first node in seed order is the coordinator. It makes a
-//! *proposal*, the list of initial members, and each other node stores a *commitment* to that
-//! proposal on disk. There are no special messages: each node shows its proposal or commitment in
-//! its responses to polls. With the seeds a, b and c:
+//! Such a node polls its *seeds*, the addresses in `--seeds`, in rounds (see `bootstrap.rs`). If it
+//! finds only empty nodes, it may *bootstrap* a cluster with them. No node may end up in two
+//! clusters, although nodes crash, and DNS may show each of them a different set of nodes.
+//!
+//! A bootstrap is therefore a two-phase commit. The first node in seed order is the coordinator. It
+//! makes a *proposal*, the list of initial members, and each other node stores a *commitment* to
+//! that proposal on disk. There are no special messages: each node shows its proposal or commitment
+//! in its responses to polls. With the seeds a, b and c:
 //!
 //! ```text
 //! a polls, and finds three empty nodes     a proposes P = [a, b, c]
@@ -11,6 +15,19 @@
 //! a polls, and sees P at b and c           a stores the new cluster
 //! b and c poll, and see the cluster at a   b and c find their disk ids in it, and store it
 //! ```
+//!
+//! A *disk id* is a random number in a node's data directory. A function that returns a [`Delay`]
+//! has not failed: the node has to wait, and tries again after the next round. Invariants:
+//!
+//! - A node commits to one proposal at a time, even across restarts. Otherwise a change in DNS
+//!   could make it an initial member of two clusters.
+//! - A coordinator keeps its proposal only in memory, and never resumes an abandoned one. A
+//!   proposal that is missing from its coordinator's response can therefore never succeed.
+//! - A round of requests begins after the previous round has ended, so that every response is newer
+//!   than this node's commitment. An older response of the coordinator would lack the proposal, and
+//!   make it look abandoned.
+//! - A node never has both a commitment and a proposal of its own. Its response can show only
+//!   one proposal, and the other nodes would conclude that the node has abandoned the other one.
 
 use std::collections::BTreeMap;
 
@@ -122,14 +139,15 @@ impl Newcomer {
             self.own_proposal.send_replace(None);
         }
 
-        if initial_members.iter().all(|node| node.member.disk != self.disk) {
+        if !initial_members.iter().any(|node| node.member.disk == self.disk) {
             return Err(Delay::short(
                 "this server is not among its seeds, and joins once they have bootstrapped a \
                  cluster",
             ));
         }
 
-        // A node that has committed can neither make a proposal nor support another one.
+        // A node that has committed can neither make a proposal nor support another one, so it
+        // waits here until its proposal succeeds or is abandoned.
         self.release_commitment(initial_members).await?;
 
         if is_coordinator {
@@ -228,7 +246,8 @@ impl Newcomer {
             .map(|(id, member)| (id, ClusterMember { version, ..member }))
             .collect();
 
-        ClusterRecord { cluster: format!("{:016x}", self.env.random()), initial_members, members }
+        let cluster = format!("{:016x}", self.env.random());
+        ClusterRecord { cluster, initial_members, members }
     }
 
     /// Stores or clears this node's commitment. Responses show the change only once it is durable.

@@ -1,11 +1,14 @@
-//! The facts that a node with an empty disk learns by polling its seeds (protocol T4).
+//! Collects the responses that a node with an empty disk gets from its seeds (protocol T4).
 //!
-//! A *seed* is a configured address, often a DNS name, behind which there may be several nodes. In
-//! each [`PollRound`], the node sends a request to every address of every seed. If the expected
-//! number of empty nodes respond, they bootstrap a cluster, and the first of them coordinates that.
+//! A *seed* is a configured address, often a DNS name, behind which there may be several nodes. The
+//! node looks for its cluster by *polling*: it asks every address of every seed for its state, over
+//! and over. A [`PollRound`] holds the responses of one such pass. An [`Observation`] is the little
+//! that the node remembers about another node from one round to the next.
 //!
-//! All nodes must therefore put the responses in the same order: by seed, and then by name. For
-//! example, with the seeds `east` and `west`:
+//! If all nodes turn out to be empty, they *bootstrap* (create) a cluster, and the first node of
+//! the round coordinates that. They have to agree on who is first, so every node sorts the
+//! responses in the same way: by seed, and then by name. For example, with the seeds `east` and
+//! `west`:
 //!
 //! ```text
 //! east leads to db-10 and db-9
@@ -27,11 +30,11 @@ use crate::net::shared::DialError;
 /// *incarnation*, the random id that it draws at its start.
 #[derive(Default)]
 pub struct PollRound {
-    /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
+    /// The address and the reply of each node, in the order of the seeds and then of the names.
     pub nodes: Vec<(String, SeedReply)>,
     /// The seeds at which no node responded.
     pub silent_seeds: Vec<String>,
-    /// The reason for the last rejected handshake, if there was one.
+    /// The reason that a node gave for rejecting this node's connection. If several did, the last.
     pub rejection: Option<String>,
 }
 
@@ -43,12 +46,13 @@ impl PollRound {
             self.silent_seeds.push(seed.to_owned());
         }
 
-        // With the length first, db-9 comes before db-10.
+        // Sort shorter names first, so that db-9 comes before db-10.
         survey.nodes.sort_by_key(|(_, reply)| (reply.name.len(), reply.name.clone()));
         for (address, reply) in survey.nodes {
             self.add(address, reply);
         }
 
+        // A node that has rejected the connection is running, and may be in a cluster.
         for (_, error) in survey.failures {
             if let DialError::Rejected(reason) = error {
                 self.rejection = Some(reason);
@@ -58,7 +62,8 @@ impl PollRound {
 
     /// Adds a response, unless the same process has already responded at another address.
     pub fn add(&mut self, address: String, reply: SeedReply) {
-        if self.address_of(reply.incarnation).is_none() {
+        let has_responded = self.address_of(reply.incarnation).is_some();
+        if !has_responded {
             self.nodes.push((address, reply));
         }
     }
@@ -69,11 +74,13 @@ impl PollRound {
         Some(address)
     }
 
+    /// Returns whether a node with this name has responded.
     pub fn has_node(&self, name: &str) -> bool {
         self.nodes.iter().any(|(_, reply)| reply.name == name)
     }
 
-    /// Returns the nodes with an empty disk. The first one would coordinate their bootstrap.
+    /// Returns the members that a new cluster would have: the nodes with an empty disk, in the
+    /// order of the round.
     pub fn initial_members(&self) -> Vec<InitialMember> {
         let mut initial_members = Vec::new();
         for (address, reply) in &self.nodes {
@@ -93,7 +100,9 @@ impl PollRound {
 
 /// A node with an empty disk, as a member of the cluster that it would bootstrap.
 pub struct InitialMember {
+    /// The node's entry in the membership of the new cluster.
     pub member: ClusterMember,
+    /// The state that the node has reported, which shows whether it agrees to the bootstrap.
     pub state: EmptyNode,
 }
 

@@ -198,13 +198,15 @@ pub async fn survey(
     });
     let mut survey = SeedSurvey::from_results(join_all(requests).await);
 
-    // If the seed stands for one machine, peers should dial it by name, because its IP address may
-    // change. Failures at its other addresses then hide no further node. A DNS name of all machines
-    // cannot be used like that, even if it has only one address at the moment.
-    if let [(address, _)] = &mut survey.nodes[..]
-        && config.has_seed_for_each_node()
+    // A seed may stand for just one machine. A single response does not prove that, because a DNS
+    // name for all machines may have only one address so far. The configuration has to say so too.
+    if config.has_seed_for_each_node()
+        && let [(address, _)] = survey.nodes.as_mut_slice()
     {
+        // Peers should dial this machine by name, because its IP address may change.
         seed.clone_into(address);
+
+        // The addresses that have failed belong to the same machine, and not to further nodes.
         survey.failures.clear();
     }
     survey
