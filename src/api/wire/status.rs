@@ -525,7 +525,7 @@ pub(super) fn code_rejection(
     code: Code,
     current: Option<Entry>,
 ) -> Result<Option<Rejection>, DecodeError> {
-    Ok(Some(match code {
+    let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
         Code::NotFound => Rejection::NotFound,
         Code::TokenStale => Rejection::TokenStale { current },
@@ -538,6 +538,8 @@ pub(super) fn code_rejection(
         Code::LeaseExpired => Rejection::LeaseExpired,
         Code::LeaseTaken => Rejection::LeaseTaken,
         Code::LeaseForeign => Rejection::LeaseForeign,
+
+        // These errors concern the request, the server or the cluster, and not an entry or a lease.
         Code::Malformed
         | Code::NodeUnknown
         | Code::NodeRemoved
@@ -558,8 +560,10 @@ pub(super) fn code_rejection(
         | Code::MethodNotAllowed
         | Code::BodyLate
         | Code::TooLarge
-        | Code::WrongShape
-        | Code::Overloaded
+        | Code::WrongShape => return Ok(None),
+
+        // These are failures, in which the request has produced no result.
+        Code::Overloaded
         | Code::NoLeader
         | Code::NoQuorum
         | Code::Starting
@@ -567,7 +571,8 @@ pub(super) fn code_rejection(
         | Code::NotLeader
         | Code::Timeout
         | Code::Internal => return Ok(None),
-    }))
+    };
+    Ok(Some(rejection))
 }
 
 /// Returns the HTTP status of an outcome.

@@ -204,14 +204,15 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     }
     let group = request.path_param::<Group>(&GROUP)?;
 
-    // A long list has to queue as bulk work. `size_probe` only finds out whether this group is
-    // small enough to skip that queue, and its result is not part of the response.
-    let size_probe = Query::Members { group: group.clone(), page: Page::default(), node: None };
+    // On a busy server, a long list has to queue as bulk work. `run_list_query` may read the
+    // beginning of `members` to see whether this list is short enough to skip that queue.
+    let members = Query::Members { group: group.clone(), page: Page::default(), node: None };
     let read_targets = read_all_targets(&request, group, &options);
-    let result = match request.run_list_query(&size_probe, options.deadline, read_targets).await? {
-        Ok(result) => result,
-        Err(forbidden) => return Err(forbidden.into()),
-    };
+
+    // The first two errors reject the request: the queue is congested, or the client may not read
+    // the group. A failure of the registry stays in `result`, and gets its response below.
+    let permitted = request.run_list_query(&members, options.deadline, read_targets).await?;
+    let result: TargetsResult = permitted?;
 
     // The `unsure` error is built in place of the list, and not returned early, so that it gets
     // the same headers about the revision and the reachable peers.
@@ -225,34 +226,34 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     }))
 }
 
+/// The registry's reply with all targets of a group, or its failure.
+type TargetsResult = Result<Reply<PrometheusTargets>, QueryFailure>;
+
 /// Reads all pages of a group's members, and fails if any page fails. The list has the revision of
 /// the first page, and is sure only if every page is.
-///
-/// Like the service's `query`, it returns the permission check as the outer result, and the
-/// registry's reply as the inner one.
 async fn read_all_targets(
     request: &HttpRequest,
     group: Group,
     options: &QueryOptions,
-) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
+) -> Result<TargetsResult, Forbidden> {
     let permit = Permit::new(&request.context().limits, request.caller().usage());
     let mut targets = PrometheusTargets::new(group.clone());
     let mut after = None;
 
     // The first page's revision, and the combined provenance of the pages that have been read.
-    let mut list_so_far: Option<(Revision, Provenance)> = None;
+    let mut earlier_pages: Option<(Revision, Provenance)> = None;
 
     loop {
         let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
         let query = Query::Members { group: group.clone(), page, node: None };
-        let reply =
-            match request.service().query(request.caller(), request.mode, query, options).await? {
-                Ok(reply) => reply,
-                Err(failure) => return Ok(Err(failure)),
-            };
-        let Reply { value, revision, provenance } = reply;
-        let QueryResult::Entries { entries, next } = value else {
-            let message = format!("unexpected result for this query: {value:?}");
+        let result =
+            request.service().query(request.caller(), request.mode, query, options).await?;
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        let QueryResult::Entries { entries, next } = reply.value else {
+            let message = format!("unexpected result for this query: {:?}", reply.value);
             return Ok(Err(QueryFailure(FailureReason::Internal(message))));
         };
 
@@ -265,13 +266,16 @@ async fn read_all_targets(
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
 
-        // The first page has nothing before it, so it is combined with itself.
-        let (revision, earlier) = list_so_far.unwrap_or((revision, provenance));
-        let provenance = earlier.followed_by(provenance);
+        let (revision, provenance) = match earlier_pages {
+            None => (reply.revision, reply.provenance),
+            Some((first_revision, so_far)) => {
+                (first_revision, so_far.followed_by(reply.provenance))
+            }
+        };
         if next.is_none() {
             return Ok(Ok(Reply { value: targets, revision, provenance }));
         }
-        list_so_far = Some((revision, provenance));
+        earlier_pages = Some((revision, provenance));
         after = next;
 
         // A local read never waits, so without this yield a large group would hold the CPU for all

@@ -10,8 +10,25 @@
 //! - that the node has not suspended its registries (503)
 //!
 //! Limits are shared fairly among *tenants*. A tenant is a credential, or else a client address.
-//! The resources that a request uses are *charged* to its [`Permit`], and released when the permit
-//! is dropped.
+//! Three values keep track of what a tenant holds:
+//!
+//! - A [`ConnectionTicket`] is one connection's place among the open connections.
+//! - A [`Permit`] holds the resources that are *charged* to one request or response, and releases
+//!   them when it is dropped.
+//! - A credential's *usage* is the sum of its permits. A client that does not compete with other
+//!   credentials has none, and only the node's total limits its permits.
+//!
+//! CPU time is shared in *turns*. A turn is the permission to poll a connection once, and its time
+//! is charged to the connection's tenant. Connections queue for turns only while the node is busy.
+//! A tenant is *congested* if many of its requests have queued for long (protocol M6).
+//!
+//! Some paths are exempt from some checks:
+//!
+//! | exempt from | paths |
+//! |---|---|
+//! | the access token | `/livez`, `/readyz`, `/`, `/openapi.json` |
+//! | the limits on connections and requests | `/livez`, `/readyz`, `/v1/faults`, `/metrics` |
+//! | rejection for congestion | `/livez`, `/readyz`, `/v1/faults`, keep-alives, watches |
 //!
 //! After the handler, the middleware charges a long response until it is sent, adds the common
 //! headers, and counts the request for the metrics.
@@ -63,9 +80,8 @@ pub(super) async fn admit_and_count(
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
         Ok((caller, permit)) => {
-            // On a busy node, connections queue for turns on the CPU (protocol M6). The current
-            // turn was granted before this request's tenant was known, so wait for one of that
-            // tenant.
+            // The connection got its current turn before this request's tenant was known. On a busy
+            // node, wait for a turn that is charged to that tenant.
             if let Some(source) = request.extensions().get::<Arc<RequestSource>>() {
                 source.turns.job(WorkClass::Request).turn().await;
             }
@@ -293,6 +309,10 @@ fn is_unlimited(path: &str) -> bool {
 /// Returns whether requests to a path are rejected while their tenant has too many that wait for
 /// the CPU. The exempt paths wait instead, because a rejection would do more harm: a rejected
 /// keep-alive, for example, can cost a client its lease.
+///
+/// `/metrics` is not exempt, although it is unlimited. Other tenants can fill the node's limits,
+/// but only a scraper's own tenant can congest its queue, and a rejected scrape loses just one
+/// sample.
 fn is_rejected_when_congested(path: &str) -> bool {
     let is_exempt = matches!(path, "/livez" | "/readyz" | "/v1/faults")
         || path.ends_with("/keepalive")

@@ -89,6 +89,15 @@ pub fn routes() -> Vec<Route> {
 }
 
 fn watch_route() -> Route {
+    let description = "Watches everything unless names, groups or prefixes are given. One \
+        `change` is one revision with all its changes. You can resume from any `id` with \
+        `Last-Event-ID` or `after=`: in `cp` at any server, in `ap` at the same process. In `ap` \
+        a stream begins with `sure` or `unsure`, after `resync` if there is one, and sends \
+        another when that changes. A reader gets `resync` if the history no longer has its next \
+        change. A reader that is too slow to read the state or the history that it requested gets \
+        `overflow` and is disconnected. A reader that reads nothing for 30 s is disconnected \
+        without an event.";
+
     Route::get("/watch", watch)
         .named(
             "watch",
@@ -96,16 +105,7 @@ fn watch_route() -> Route {
             "Watches names and groups: a stream of server-sent events, until the client \
              disconnects.",
         )
-        .description(
-            "Watches everything unless names, groups or prefixes are given. One `change` is one \
-             revision with all its changes. You can resume from any `id` with `Last-Event-ID` or \
-             `after=`: in `cp` at any server, in `ap` at the same process. In `ap` a stream begins \
-             with `sure` or `unsure`, after `resync` if there is one, and sends another when that \
-             changes. A reader gets `resync` if the history no longer has its next change. A \
-             reader that is too slow to read the state or the history that it requested gets \
-             `overflow` and is disconnected. A reader that reads nothing for 30 s is disconnected \
-             without an event.",
-        )
+        .description(description)
         .params(&[
             AFTER,
             INITIAL,

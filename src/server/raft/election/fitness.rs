@@ -12,7 +12,13 @@
 //! It also collects the facts about disks and links from which a [`Ranking`] picks the best leader.
 //! The facts about links come from probes between all members, which [`measure_links`] keeps
 //! running. A link is *proven* if its latest probe has succeeded, and *broken* if it has failed.
-//! Until then, it is neither.
+//! Until then, it is neither. Three terms describe trouble with a disk:
+//!
+//! - A *stall* is the time for which a disk has been unable to take entries, because it is busy
+//!   with one write or is full. Each node times its own, and followers report theirs to the leader.
+//! - A disk *hangs* once its stall has lasted for seconds (see [`DISK_TIMEOUT`]).
+//! - A disk's *lag* is the time by which it stores entries later than the other voters' disks. The
+//!   leader measures it (see `disk_lag.rs`). A disk that lags is slow, but may never hang.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -101,15 +107,15 @@ impl MemberHealth {
         if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
     }
 
-    /// Returns how long a node's disk has been busy with one write, if that is unusually long.
+    /// Returns the stall of a node's disk, if it is unusually long. Followers can call this too.
     pub fn disk_stall(&self, node: NodeId) -> Option<Duration> {
         if node == self.node {
             let stall = self.log.stall();
             return (stall >= self.timing.election_max).then_some(stall);
         }
 
-        // Other nodes' disks are known only from the leader's heartbeats, so without a leader the
-        // last report is out of date.
+        // The leader collects all stalls in a report, and sends that with its heartbeats. Without a
+        // leader, the last report is out of date.
         if self.leadership.leader() == KnownLeader::Nobody {
             return None;
         }
@@ -237,6 +243,9 @@ impl MemberHealth {
 
     /// Grades a voter's disk by the worst of its problems (protocol C15).
     fn disk_grade(&self, id: NodeId) -> DiskGrade {
+        // Only the leader grades disks, so it uses the followers' own responses, and not the report
+        // that `disk_stall` reads. A follower's disk counts as hanging sooner than the leader's, so
+        // that the leader stays when all disks begin to hang together.
         let (hangs, capacity) = if id == self.node {
             (self.own_disk_hangs(), self.disk.state().capacity)
         } else {
@@ -254,24 +263,33 @@ impl MemberHealth {
         }
     }
 
-    /// Returns whether this node's disk hangs. The disk lag counts only committed entries, so it
-    /// misses a hanging disk when nothing commits, because a follower needs entries that only this
-    /// disk has.
+    /// Returns whether this leader's disk hangs.
+    ///
+    /// The lag does not always reveal that. Suppose that a follower needs old entries, which the
+    /// leader can only read from its hanging disk. If the quorum needs that follower, nothing
+    /// commits. The lag is measured on committed entries, so it does not grow.
     fn own_disk_hangs(&self) -> bool {
         if injected!(self.bugs, ResignOnlyAfterCommit) {
             return false;
         }
-        self.log.sync_times().stall() >= DISK_TIMEOUT
+
+        // Unlike `log.stall()`, this leaves out a full disk, which `disk_grade` checks separately.
+        let busy_for = self.log.sync_times().stall();
+        busy_for >= DISK_TIMEOUT
     }
 
     /// Returns the lag at which a disk counts as slow.
     ///
-    /// The limit for a follower is half of the leader's. A disk that is close to the leader's limit
-    /// would otherwise lose the leadership, look good under the successor, and win it back.
+    /// The leader gets two election timeouts, and a follower only one. With equal limits, a disk
+    /// close to the limit would lose the leadership, look good under the successor, and win it
+    /// back.
     fn disk_lag_max(&self, id: NodeId) -> Duration {
         if id == self.node {
             return self.timing.election_min * 2;
         }
+
+        // A follower's lag includes the time for the entry to reach it, and for its response to
+        // return. That is not the fault of its disk.
         self.timing.election_min + self.pool.round_trip(id)
     }
 }
