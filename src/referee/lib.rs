@@ -117,7 +117,7 @@ pub use crate::shared::system::{
 };
 pub use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::systems::leftovers::CleanError;
-pub use crate::systems::process::shell_word;
+pub use crate::systems::tools::shell_word;
 pub use crate::systems::{
     SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names,
 };
@@ -139,14 +139,15 @@ pub mod internals {
     pub mod systems {
         pub use crate::systems::disk::{FileSystem, NodeDisk};
         pub use crate::systems::network::Network;
-        pub use crate::systems::process::{ChildSpawner, missing_program};
         pub use crate::systems::quorate::applications::Applications;
         pub use crate::systems::quorate::client::{
             ConsistencyOptions, RegistryClient, read_conflicts, read_view,
         };
         pub use crate::systems::quorate::default_guarantees;
         pub use crate::systems::quorate::watch::open as open_watch;
+        pub use crate::systems::spawner::ChildSpawner;
         pub use crate::systems::syscalls::{Syscall, SyscallDecision, intercept};
+        pub use crate::systems::tools::missing_program;
 
         pub mod clock {
             pub use crate::systems::clock::{MISSING, library};

@@ -6,6 +6,10 @@
 //! - [`environment`]: the program, the directory, addresses, and fault support
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
+//! - [`spawner`]: starts processes that end with the referee
+//! - [`logs`]: reads the last lines of a log
+//! - [`tools`]: runs short-lived programs, such as `mount`
+//! - [`damage`]: corrupts a node's files
 //! - [`namespace`]: the Linux namespaces that keep the network and the disks private
 //! - [`probe`]: tests whether a link between two network namespaces works
 //! - [`delay_line`]: slow links between network namespaces
@@ -24,6 +28,7 @@
 
 mod calls;
 pub mod clock;
+mod damage;
 mod delay_line;
 pub mod disk;
 pub mod environment;
@@ -31,17 +36,20 @@ mod external;
 #[cfg(any(test, feature = "injected-bugs"))]
 mod injected_bugs;
 pub mod leftovers;
+mod logs;
 mod maelstrom;
 mod messages;
 mod namespace;
 pub mod network;
 mod power;
 mod probe;
-pub mod process;
+mod process;
 mod program;
 pub mod quorate;
+pub mod spawner;
 pub mod syscalls;
 mod teaching;
+pub mod tools;
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -31,7 +31,7 @@ use super::delay_line::{DEVICE, DEVICE_FILE, DelayLine, LinkDelays, create_devic
 use super::lock;
 use super::namespace::NetworkNamespace;
 use super::probe::{LinkFindings, ProbeSockets, probe};
-use super::process::{missing_program, run_tool};
+use super::tools::{missing_program, run_tool};
 use crate::shared::faults::actions::ActionName;
 use crate::shared::faults::active::BrokenLinks;
 use crate::shared::system::Reach;

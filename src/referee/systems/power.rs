@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context;
 
 use super::lock;
-use super::process::ChildSpawner;
+use super::spawner::ChildSpawner;
 use super::syscalls::{SYNC_CALLS, Syscall, SyscallDecision, intercept};
 
 /// Blocks the syncs of a node, beginning with the next sync of a file that has grown.

@@ -3,37 +3,29 @@
 //!
 //! A [`ServerProcess`] is one server across its restarts. Its command may be a shell that starts
 //! the real server, so a fault signals the whole *tree*: the child and all its descendants.
-//!
-//! No child outlives this process, even if this process is killed. A [`ChildSpawner`] gives every
-//! child a pipe as its standard input, and Quorate's servers exit when that pipe closes. A paused
-//! child (SIGSTOP) cannot notice that, so on Linux the kernel also kills a child when its parent
-//! dies.
-//!
-//! The file ends with helpers for short-lived tools, such as `mount` and `ip`.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::mpsc::{Sender, channel};
+use std::path::PathBuf;
+use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use quorate_process::{descendants_of, tie_to_parent};
+use quorate_process::descendants_of;
 use rustix::process::{Pid, RawPid, Signal, kill_process, test_kill_process};
 use tokio::time::Instant;
 
 use super::lock;
+use super::logs::last_lines;
+use super::spawner::ChildSpawner;
 
 /// The time that a server gets to exit after its stop signal, when it is dropped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for an orderly stop during a run, in which a leader may hand over its role.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes that are read from the end of a log to find its last lines.
-const LOG_END_BYTES: u64 = 64 << 10;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
 /// A server's command line, the same for each start.
@@ -41,7 +33,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(10);
 pub struct ProcessConfig {
     pub program: PathBuf,
     pub args: Vec<String>,
-    pub env: Vec<(&'static str, String)>,
     /// The file for standard output and standard error.
     pub log: PathBuf,
     /// The signal that stops the server when the run is over.
@@ -51,7 +42,7 @@ pub struct ProcessConfig {
 impl ProcessConfig {
     /// Returns the configuration of a server that is stopped with SIGKILL.
     pub fn new(program: impl Into<PathBuf>, args: Vec<String>, log: PathBuf) -> Self {
-        Self { program: program.into(), args, env: Vec::new(), log, stop_signal: Signal::KILL }
+        Self { program: program.into(), args, log, stop_signal: Signal::KILL }
     }
 }
 
@@ -94,14 +85,14 @@ impl ServerProcess {
         spawner: &ChildSpawner,
         prepare: impl FnOnce(&mut Command),
     ) -> anyhow::Result<()> {
-        let ProcessConfig { program, args, env, log, .. } = &self.config;
+        let ProcessConfig { program, args, log, .. } = &self.config;
 
         // The log is appended to, so that it covers all restarts.
         let output = OpenOptions::new().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
 
         let mut command = Command::new(program);
-        command.args(args).envs(env.iter().cloned());
+        command.args(args);
         command.stdout(output.try_clone()?).stderr(output);
         prepare(&mut command);
 
@@ -211,63 +202,12 @@ impl Drop for ServerProcess {
             if send_signal(&child, Signal::CONT).is_ok() {
                 let _ = send_signal(&child, stop_signal);
             }
-            wait_until(&mut child, Instant::now() + STOP_TIMEOUT);
+            wait_for_exit(&mut child, Instant::now() + STOP_TIMEOUT);
         }
 
         if has_not_exited(&mut child) {
             let _ = kill_tree(child);
         }
-    }
-}
-
-/// Starts child processes, all of them from one thread that lives as long as the spawner. The
-/// thread is needed because Linux kills a child when the *thread* that started it ends, and a
-/// thread of a pool may end at any time. On Linux, dropping the spawner kills its children.
-pub struct ChildSpawner {
-    requests: Sender<SpawnRequest>,
-}
-
-struct SpawnRequest {
-    command: Command,
-    respond_to: Sender<io::Result<Child>>,
-}
-
-impl ChildSpawner {
-    /// Starts the spawner's thread.
-    pub fn new() -> io::Result<Self> {
-        let (spawner, ()) = Self::prepared(|| Ok(()))?;
-        Ok(spawner)
-    }
-
-    /// Returns a spawner whose thread has run `prepare`, and the result of `prepare`. The children
-    /// inherit what `prepare` has changed about the thread, such as a seccomp filter.
-    pub(super) fn prepared<T: Send + 'static>(
-        prepare: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<(Self, T)> {
-        let (requests, incoming) = channel();
-        let (report_prepared, prepared) = channel();
-        thread::Builder::new().name("child-spawner".to_owned()).spawn(move || {
-            let _ = report_prepared.send(prepare());
-            for SpawnRequest { mut command, respond_to } in incoming {
-                // If the receiver is gone, dropping the child closes its standard input.
-                let _ = respond_to.send(command.spawn());
-            }
-        })?;
-
-        let result_of_prepare = prepared.recv().map_err(io::Error::other)?;
-        Ok((Self { requests }, result_of_prepare?))
-    }
-
-    /// Starts a child with a pipe as its standard input.
-    pub fn spawn(&self, mut command: Command) -> io::Result<Child> {
-        command.stdin(Stdio::piped());
-        tie_to_parent(&mut command);
-
-        let thread_exited =
-            || io::Error::other("the thread that spawns child processes has exited");
-        let (respond_to, response) = channel();
-        self.requests.send(SpawnRequest { command, respond_to }).map_err(|_| thread_exited())?;
-        response.recv().map_err(|_| thread_exited())?
     }
 }
 
@@ -284,7 +224,7 @@ pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     let mut all_in_time = true;
     for child in children {
-        if wait_until(child, deadline) {
+        if wait_for_exit(child, deadline) {
             continue;
         }
         all_in_time = false;
@@ -298,7 +238,7 @@ pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
 /// Waits for a tree that has received SIGTERM, and kills what is left after the timeout.
 fn wait_for_tree(mut child: Child, mut descendants: Vec<RawPid>) -> anyhow::Result<()> {
     let deadline = Instant::now() + TERMINATE_TIMEOUT;
-    if !wait_until(&mut child, deadline) {
+    if !wait_for_exit(&mut child, deadline) {
         return kill_tree(child);
     }
 
@@ -312,7 +252,7 @@ fn wait_for_tree(mut child: Child, mut descendants: Vec<RawPid>) -> anyhow::Resu
 }
 
 /// Waits for a child to exit. Returns false if the deadline passes first.
-fn wait_until(child: &mut Child, deadline: Instant) -> bool {
+fn wait_for_exit(child: &mut Child, deadline: Instant) -> bool {
     while has_not_exited(child) && Instant::now() < deadline {
         thread::sleep(POLL_PERIOD);
     }
@@ -330,8 +270,8 @@ fn is_alive(process: RawPid) -> bool {
     exists && !status.contains("(zombie)")
 }
 
-/// Kills a child and its descendants. They are listed first, because the kill reparents them.
 fn kill_tree(mut child: Child) -> anyhow::Result<()> {
+    // The descendants are listed first, because they get a new parent when the child exits.
     let descendants = descendants_of(&child);
     child.kill()?;
     child.wait()?;
@@ -349,64 +289,4 @@ fn signal_all(processes: &[RawPid], signal: Signal) {
         // The process may have exited already.
         let _ = kill_process(process, signal);
     }
-}
-
-/// Returns the last lines of a log that are not empty. An unreadable log has no lines.
-pub fn last_lines(log: &Path, count: usize) -> Vec<String> {
-    let mut bytes = Vec::new();
-    let _ = read_log_end(log, &mut bytes);
-
-    let text = String::from_utf8_lossy(&bytes);
-    let mut lines: Vec<String> =
-        text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect();
-    lines.split_off(lines.len().saturating_sub(count))
-}
-
-fn read_log_end(log: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
-    let mut file = fs::File::open(log)?;
-    let start = file.metadata()?.len().saturating_sub(LOG_END_BYTES);
-    file.seek(SeekFrom::Start(start))?;
-    file.take(LOG_END_BYTES).read_to_end(bytes)
-}
-
-/// Runs a program to completion with this input. If it fails, the error contains its standard
-/// error.
-pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
-
-    // Dropping the pipe ends the input. If the program exits before it has read everything, its
-    // standard error explains more than the failed write.
-    if let Some(mut stdin) = child.stdin.take() {
-        let _ = stdin.write_all(input.as_bytes());
-    }
-
-    let output = child.wait_with_output()?;
-    if !output.status.success() {
-        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(())
-}
-
-/// Returns advice on installing the first program that is not on the path. Takes pairs of a program
-/// and the Debian package that has it.
-pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    for (program, package) in programs {
-        let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-        if !is_installed {
-            return Some(format!(
-                "the program {program} is not installed: apt-get install {package}"
-            ));
-        }
-    }
-    None
-}
-
-/// Quotes a text as one shell word.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = !text.is_empty()
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

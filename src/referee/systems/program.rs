@@ -28,7 +28,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::lock;
-use super::process::{ChildSpawner, ProcessConfig, ServerProcess, last_lines};
+use super::logs::last_lines;
+use super::process::{ProcessConfig, ServerProcess};
+use super::spawner::ChildSpawner;
 
 /// Maximum length of an output line, and maximum size of a program's input queue.
 pub const BYTES_MAX: usize = 16 << 20;

@@ -47,7 +47,7 @@ mod linux {
     use std::{io, mem, thread};
 
     use super::{Syscall, SyscallDecision};
-    use crate::systems::process::ChildSpawner;
+    use crate::systems::spawner::ChildSpawner;
 
     /// The calls that make a file durable. `sync_file_range` is not one of them: it neither writes
     /// metadata nor flushes the cache of the device.
@@ -182,6 +182,6 @@ pub const SYNC_CALLS: [i64; 0] = [];
 pub fn intercept(
     _numbers: &[i64],
     _decide: impl FnMut(&Syscall) -> SyscallDecision + Send + 'static,
-) -> std::io::Result<super::process::ChildSpawner> {
+) -> std::io::Result<super::spawner::ChildSpawner> {
     Err(std::io::ErrorKind::Unsupported.into())
 }

@@ -34,11 +34,12 @@ use crate::shared::system::{
     CorruptionOutcome, NOT_DONE, Reach, Running, StartFailure, SystemClient,
 };
 use crate::systems::clock;
+use crate::systems::damage::has_no_data;
 use crate::systems::disk::{self, NodeDisk};
 use crate::systems::environment::TestEnvironment;
 use crate::systems::network::{self, Network};
-use crate::systems::process::ChildSpawner;
 use crate::systems::program::Program;
+use crate::systems::spawner::ChildSpawner;
 
 const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition this system, or \
      slow its links";
@@ -235,7 +236,7 @@ impl ExternalCluster {
                 ))
             }
             ActionName::PowerFailure | ActionName::FillDisk | ActionName::Corrupt => {
-                let node = self.servers().find(|node| disk::has_no_data(&node.storage.data_dir))?;
+                let node = self.servers().find(|node| has_no_data(&node.storage.data_dir))?;
                 Some(format!("server {} has stored nothing in {{data}}", node.id))
             }
             _ => None,

@@ -24,8 +24,8 @@ use super::file::{SystemFile, fill};
 use super::node::ExternalNode;
 use super::storage::NodeStorage;
 use crate::systems::environment::{TestEnvironment, create_dir};
-use crate::systems::process::shell_word;
 use crate::systems::program::Program;
+use crate::systems::tools::shell_word;
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;

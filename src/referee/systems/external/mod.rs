@@ -30,7 +30,7 @@ use async_trait::async_trait;
 use self::cluster::{ExternalCluster, unsupported_reason};
 use self::file::SystemFile;
 use super::environment::TestEnvironment;
-use super::process::run_tool;
+use super::tools::run_tool;
 use crate::shared::faults::actions::ActionName;
 use crate::shared::system::{Capabilities, Guarantees, Pace, Running, System};
 

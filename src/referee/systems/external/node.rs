@@ -27,8 +27,8 @@ use crate::systems::clock::NodeClock;
 use crate::systems::messages::{
     Envelope, LastMessageId, PendingRequests, RequestError, SETUP_TIMEOUT,
 };
-use crate::systems::process::ChildSpawner;
 use crate::systems::program::{OutputLine, Program, shorten};
+use crate::systems::spawner::ChildSpawner;
 
 /// Timeout of requests that are not part of the workload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use crate::systems::disk::{FileDamage, FileSystem, NodeDisk, damage_file};
+use crate::systems::damage::{FileDamage, damage_file};
+use crate::systems::disk::{FileSystem, NodeDisk};
 use crate::systems::environment::create_dir;
 use crate::systems::lock;
 

@@ -33,8 +33,9 @@ use crate::shared::noticed::ApplicationHost;
 use crate::shared::system::{
     CorruptionOutcome, Reach, Running, StartFailure, SystemClient, Watcher,
 };
+use crate::systems::damage::damage_file;
 use crate::systems::process::stop_all;
-use crate::systems::{TestEnvironment, disk, network};
+use crate::systems::{TestEnvironment, network};
 
 /// Time allowed for every node to become ready and to know all its peers.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -283,7 +284,7 @@ impl Running for Cluster {
 
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let node = self.node(node)?;
-        let damage = disk::damage_file(&node.data_dir(), seed)?.description;
+        let damage = damage_file(&node.data_dir(), seed)?.description;
         node.start(&self.environment)?;
 
         // The node either notices the damage and exits, or serves. The caller applies a timeout.

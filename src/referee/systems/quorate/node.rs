@@ -20,7 +20,8 @@ use super::RESPONSE_TIMEOUT;
 use crate::systems::clock::{self, NodeClock};
 use crate::systems::disk::NodeDisk;
 use crate::systems::power::SyncBlocker;
-use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
+use crate::systems::process::{ProcessConfig, ServerProcess};
+use crate::systems::spawner::ChildSpawner;
 use crate::systems::{TestEnvironment, lock};
 
 /// The addresses at which a node listens.
