@@ -12,6 +12,7 @@
 //! - [`damage`]: corrupts a node's files
 //! - [`namespace`]: the Linux namespaces that keep the network and the disks private
 //! - [`probe`]: tests whether a link between two network namespaces works
+//! - [`partition`]: the reachable peers, where the referee carries the messages itself
 //! - [`delay_line`]: slow links between network namespaces
 //! - [`power`]: the instant of a power failure, which it chooses by intercepting [`syscalls`]
 //! - [`program`], [`messages`]: a user-supplied command, and its protocol of JSON lines
@@ -41,6 +42,7 @@ mod maelstrom;
 mod messages;
 mod namespace;
 pub mod network;
+mod partition;
 mod power;
 mod probe;
 mod process;

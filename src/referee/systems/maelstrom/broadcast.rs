@@ -16,7 +16,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::router::{NodeClient, node_name};
+use super::network::node_name;
+use super::router::NodeClient;
 use crate::shared::conventions::MESSAGE_PREFIX;
 use crate::shared::history::{JoinResult, Operation};
 use crate::shared::system::{Completion, SystemClient};

@@ -7,13 +7,15 @@
 //! run, and [`MaelstromCluster`] is the running system.
 //!
 //! - [`lin_kv`], [`broadcast`]: the clients for two of Maelstrom's workloads
-//! - [`router`]: the network between the nodes
+//! - [`router`]: passes each message to a node, a client or the service
+//! - [`network`]: the links between the nodes, and their faults
 //! - [`service`]: the key-value store that nodes may use
 //! - [`traffic`]: a guess of the leader
 //! - [`trace`]: the file of all messages between nodes
 
 mod broadcast;
 mod lin_kv;
+mod network;
 mod router;
 mod service;
 mod trace;
@@ -31,7 +33,8 @@ use tokio::time::Instant;
 
 use self::broadcast::{BroadcastClient, SentMessages};
 use self::lin_kv::KvClient;
-use self::router::{LineRouter, node_name};
+use self::network::node_name;
+use self::router::LineRouter;
 use self::trace::MessageTrace;
 use super::environment::{TestEnvironment, create_dir};
 use super::lock;
@@ -156,7 +159,7 @@ impl System for Maelstrom {
 
         // The messages are saved after a failure too, because they show why no leader was elected.
         // Dropping the cluster then flushes them, and kills the nodes.
-        lock(&cluster.router.trace).start_clock();
+        lock(&cluster.router.network.trace).start_clock();
         started?;
         Ok(Box::new(cluster))
     }
@@ -209,7 +212,7 @@ impl MaelstromCluster {
 
         // As in Maelstrom, `init` must be the first message that a node receives.
         try_join_all(nodes.iter().map(|node| self.start_node(*node, SETUP_TIMEOUT))).await?;
-        self.router.open_links();
+        self.router.network.open_links();
 
         try_join_all(nodes.iter().map(|node| self.send_topology(*node))).await?;
 
@@ -288,7 +291,7 @@ impl Drop for MaelstromCluster {
         for program in self.router.nodes.values() {
             let _ = program.kill();
         }
-        let _ = lock(&self.router.trace).flush();
+        let _ = lock(&self.router.network.trace).flush();
     }
 }
 
@@ -333,7 +336,7 @@ impl Running for MaelstromCluster {
             ]),
         }
 
-        match lock(&self.router.trace).flush() {
+        match lock(&self.router.network.trace).flush() {
             Ok(saved) => facts.push(Fact::new("messages between nodes", saved)),
             Err(error) => facts.push(Fact::of(FactKind::Warning, error)),
         }
@@ -351,12 +354,12 @@ impl Running for MaelstromCluster {
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        lock(&self.router.links).clone_from(links);
+        lock(&self.router.network.links).clone_from(links);
         Ok(())
     }
 
     async fn reached(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<Reach> {
-        Ok(Reach { fully: self.router.reachable_peers(node), ..Reach::default() })
+        Ok(Reach { fully: self.router.network.reachable_peers(node), ..Reach::default() })
     }
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
@@ -364,14 +367,14 @@ impl Running for MaelstromCluster {
         let program = self.router.nodes[&node].clone();
         program.check()?;
 
-        self.router.disconnect(node);
+        self.router.network.disconnect(node);
         tokio::task::spawn_blocking(move || program.kill()).await?
     }
 
     async fn restart(&self, node: NodeId, limit: Duration) -> anyhow::Result<()> {
         self.start_node(node, limit).await?;
         self.send_topology(node).await?;
-        self.router.reconnect(node);
+        self.router.network.reconnect(node);
         Ok(())
     }
 

@@ -25,6 +25,7 @@ use super::protocol::{CallId, ClientResponse, NO_CALL, Outgoing, Protocol};
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::DirectedLink;
 use crate::systems::calls::Change;
+use crate::systems::partition;
 
 /// Number of hops after which a partition can interrupt a registration. The longest protocol has
 /// five hops.
@@ -143,12 +144,7 @@ impl<P: Protocol> Network<P> {
 
     /// Returns the running peers that a node can reach in both directions.
     pub fn reachable_peers(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let is_reachable = |peer: &NodeId| {
-            *peer != node
-                && !self.partition.contains(&(node, *peer))
-                && !self.partition.contains(&(*peer, node))
-        };
-        self.inboxes.keys().copied().filter(is_reachable).collect()
+        partition::reachable_peers(node, self.inboxes.keys().copied(), &self.partition)
     }
 
     /// Describes where each registration was interrupted, so that a counterexample can cite it.
