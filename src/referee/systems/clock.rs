@@ -19,7 +19,7 @@ pub const MISSING: &str = "libfaketime is not installed: apt-get install libfake
 /// Tolerance of a clock measurement, because `date` takes some time to run.
 const CLOCK_ERROR_MS: u64 = 2_000;
 
-/// The directories of libfaketime on Debian, Fedora and Homebrew.
+/// The directories in which libfaketime may be installed.
 const LIBRARY_DIRS: [&str; 7] = [
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",

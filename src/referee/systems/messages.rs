@@ -159,16 +159,16 @@ impl MessageClient {
         body: Value,
         deadline: Instant,
     ) -> Result<T, RequestError> {
-        self.request_and(body, deadline, Ok).await
+        self.request_and_convert(body, deadline, Ok).await
     }
 
     /// Sends a request like [`request`](Self::request), and converts the parsed response with
-    /// `check`. If parsing or `check` fails, the response is malformed, and the run is aborted.
-    pub async fn request_and<T: DeserializeOwned, U>(
+    /// `convert`. If either step fails, the response is malformed, and the run is aborted.
+    pub async fn request_and_convert<T: DeserializeOwned, U>(
         &self,
         mut body: Value,
         deadline: Instant,
-        check: impl FnOnce(T) -> Result<U, String>,
+        convert: impl FnOnce(T) -> Result<U, String>,
     ) -> Result<U, RequestError> {
         let msg_id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         body["msg_id"] = msg_id.into();
@@ -190,7 +190,7 @@ impl MessageClient {
             return Err(RequestError::TimedOut);
         };
         match serde_path_to_error::deserialize(result?) {
-            Ok(parsed) => check(parsed).map_err(|reason| reject(&body, &line, &reason)),
+            Ok(parsed) => convert(parsed).map_err(|reason| reject(&body, &line, &reason)),
             Err(error) => Err(reject(&body, &line, &error.to_string())),
         }
     }

@@ -291,17 +291,17 @@ impl AdapterClient {
         Ok(Grant { owner, token: token.to_string() })
     }
 
-    /// Sends a request with the remaining time as its `timeout_ms`. `parse` validates and converts
-    /// the response, and its error aborts the run. Pass `Ok` to take the response as it is.
-    pub async fn request<Response: DeserializeOwned, Parsed>(
+    /// Sends a request with the remaining time as its `timeout_ms`. `convert` validates and
+    /// converts the response, and its error aborts the run. Pass `Ok` to take the response as is.
+    pub async fn request<Response: DeserializeOwned, Converted>(
         &self,
         mut body: Value,
         deadline: Instant,
-        parse: impl FnOnce(Response) -> Result<Parsed, Malformed>,
-    ) -> Result<Parsed, RequestError> {
+        convert: impl FnOnce(Response) -> Result<Converted, Malformed>,
+    ) -> Result<Converted, RequestError> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         body["timeout_ms"] = json!(remaining.as_millis().max(1));
-        self.client.request_and(body, deadline, parse).await
+        self.client.request_and_convert(body, deadline, convert).await
     }
 }
 

@@ -91,10 +91,9 @@ async fn run_node<P: Protocol>(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
-        // `None` stands for a tick.
         let input = tokio::select! {
-            input = inbox.recv() => input,
-            _ = ticks.tick() => None,
+            input = inbox.recv() => input.unwrap_or(Input::Tick),
+            _ = ticks.tick() => Input::Tick,
         };
 
         // A paused node holds its input until it is resumed, or until the cluster is dropped.
@@ -106,20 +105,20 @@ async fn run_node<P: Protocol>(
         // lets only the early hops through. A timeout fires long after the partition began, so its
         // messages count as the latest possible hop.
         let next_hop = match &input {
-            Some(Input::Request { .. }) => 1,
-            Some(Input::Message { hop, .. }) => hop.saturating_add(1),
-            None => u32::MAX,
+            Input::Request { .. } => 1,
+            Input::Message { hop, .. } => hop.saturating_add(1),
+            Input::Tick => u32::MAX,
         };
 
         let out = match input {
-            Some(Input::Request { call, name, change, client }) => {
+            Input::Request { call, name, change, client } => {
                 waiting_clients.insert(call, client);
                 lock(&core).step(|core, out| core.request(call, &name, change, out))
             }
-            Some(Input::Message { from, call, message, .. }) => {
+            Input::Message { from, call, message, .. } => {
                 lock(&core).step(|core, out| core.receive(from, call, message, out))
             }
-            None => lock(&core).step(P::tick),
+            Input::Tick => lock(&core).step(P::tick),
         };
 
         for outgoing in out.messages {

@@ -342,7 +342,6 @@ impl Site {
 
     /// Begins the extra round of three-phase commit (coordinator).
     fn move_sites_to(&mut self, state: State, call: CallId, role: Role, out: &mut Outbox<Message>) {
-        debug_assert_eq!(self.phases, Phases::Three, "two-phase commit has no extra round");
         out.send_all(&self.nodes, call, &Message::Enter(state));
         self.rounds.insert(call, Round::new(role, Awaiting::Acks(state)));
     }

@@ -34,10 +34,11 @@ const INTERRUPTION_POINTS: u32 = 4;
 /// rejected anyway.
 const INTERRUPTIONS_MAX: usize = 2 * INTERRUPTION_POINTS as usize;
 
-/// An item in a node's inbox.
+/// An input for a node's core. Requests and messages arrive in the node's inbox.
 pub(super) enum Input<M> {
     Request { call: CallId, name: String, change: Change, client: oneshot::Sender<ClientResponse> },
     Message { from: NodeId, call: CallId, hop: u32, message: M },
+    Tick,
 }
 
 /// The links between the nodes, and from the clients to the nodes.

@@ -33,7 +33,8 @@ pub(super) fn complete_command(operation: &Operation, reply: &Reply<Outcome>) ->
         return Completion::Info(mismatch(&reply.value));
     };
 
-    // Such a command wrote nothing that others could confirm, so it always has one ack.
+    // A rejected command, or one that finds its entry already deleted, has written nothing. Its
+    // number of acknowledgements therefore does not matter.
     if matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before)) {
         return Completion::Ok(completed);
     }
