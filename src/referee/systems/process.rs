@@ -5,15 +5,14 @@
 //! the real server, so a fault signals the whole *tree*: the child and all its descendants.
 
 use std::fs::{self, OpenOptions};
-use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus};
 use std::sync::{Mutex, MutexGuard};
-use std::thread;
 use std::time::Duration;
+use std::{io, mem, thread};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use quorate_process::descendants_of;
 use rustix::process::{Pid, RawPid, Signal, kill_process, test_kill_process};
 use tokio::time::Instant;
@@ -27,6 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for an orderly stop during a run, in which a leader may hand over its role.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
+const NOT_RUNNING: &str = "the process is not running";
 
 /// A server's command line, the same for each start.
 #[derive(Clone, Debug)]
@@ -57,16 +57,28 @@ pub struct ServerProcess {
 ///
 /// Whatever stops the server on purpose takes the child out first. A child that is still here and
 /// has exited was therefore not stopped by the referee, which is how crashes are detected.
+///
+/// Reading the exit status *reaps* a child, after which the kernel may give its id to another
+/// process. A reaped child is therefore never signalled, and never handed over.
 #[derive(Default)]
 struct ChildState {
     /// The child, or `None` before the first start and after the referee has stopped it.
     child: Option<Child>,
     is_paused: bool,
+    is_reaped: bool,
 }
 
 impl ChildState {
-    fn running(&self) -> anyhow::Result<&Child> {
-        self.child.as_ref().context("the process is not running")
+    fn child(&self) -> anyhow::Result<&Child> {
+        self.child.as_ref().context(NOT_RUNNING)
+    }
+
+    /// Reaps the child if it has exited, and returns its exit status.
+    fn try_reap(&mut self) -> io::Result<Option<ExitStatus>> {
+        let Some(child) = &mut self.child else { return Ok(None) };
+        let status = child.try_wait()?;
+        self.is_reaped = status.is_some();
+        Ok(status)
     }
 }
 
@@ -99,7 +111,7 @@ impl ServerProcess {
         let child = spawner
             .spawn(command)
             .with_context(|| format!("cannot start {}", program.display()))?;
-        *self.state() = ChildState { child: Some(child), is_paused: false };
+        *self.state() = ChildState { child: Some(child), is_paused: false, is_reaped: false };
         Ok(())
     }
 
@@ -112,10 +124,7 @@ impl ServerProcess {
 
     /// Returns the exit status if the server has exited by itself.
     pub fn exit_status(&self) -> io::Result<Option<ExitStatus>> {
-        match &mut self.state().child {
-            Some(child) => child.try_wait(),
-            None => Ok(None),
-        }
+        self.state().try_reap()
     }
 
     /// Returns whether the server has died of a SIGKILL that the referee did not send.
@@ -134,7 +143,7 @@ impl ServerProcess {
     /// Returns whether the server runs and is not paused.
     pub fn is_running(&self) -> bool {
         let mut state = self.state();
-        !state.is_paused && state.child.as_mut().is_some_and(has_not_exited)
+        !state.is_paused && state.child.is_some() && matches!(state.try_reap(), Ok(None))
     }
 
     /// Pauses the server and the processes that it has started (SIGSTOP).
@@ -151,15 +160,16 @@ impl ServerProcess {
         let mut state = self.state();
         state.is_paused = signal == Signal::STOP;
 
-        let child = state.running()?;
+        ensure!(!state.is_reaped, NOT_RUNNING);
+        let child = state.child()?;
         send_signal(child, signal)?;
         signal_all(&descendants_of(child), signal);
         Ok(())
     }
 
-    /// Returns the process id, or an error if the server does not run.
+    /// Returns the process id, or an error if the server was stopped or never started.
     pub fn id(&self) -> anyhow::Result<u32> {
-        self.state().running().map(Child::id)
+        self.state().child().map(Child::id)
     }
 
     /// Returns the last line that the server wrote to its log.
@@ -167,15 +177,17 @@ impl ServerProcess {
         last_lines(&self.config.log, 1).pop().unwrap_or_else(|| "the log is empty".to_owned())
     }
 
-    /// Hands the child over to the caller, which then has to stop it.
+    /// Hands the child over to the caller, which then has to stop it. Returns `None` if there is
+    /// nothing to stop.
     pub fn take_child(&self) -> Option<Child> {
-        self.state().child.take()
+        let state = mem::take(&mut *self.state());
+        if state.is_reaped { None } else { state.child }
     }
 
     /// Sends SIGTERM to the server and the processes that it has started, as a service manager
     /// does. Waits until all have exited, and kills those that take too long.
     pub async fn terminate(&self) -> anyhow::Result<()> {
-        let child = self.take_child().context("the process is not running")?;
+        let child = self.take_child().context(NOT_RUNNING)?;
 
         // The descendants are listed first, because they get a new parent when the child exits.
         let descendants = descendants_of(&child);
@@ -185,9 +197,13 @@ impl ServerProcess {
         tokio::task::spawn_blocking(move || wait_for_tree(child, descendants)).await?
     }
 
-    /// Kills the server (SIGKILL), and waits for it to exit.
+    /// Kills the server (SIGKILL), and waits for it to exit. Succeeds if it has exited by itself.
     pub fn kill(&self) -> anyhow::Result<()> {
-        kill_tree(self.take_child().context("the process is not running")?)
+        let state = mem::take(&mut *self.state());
+        if state.is_reaped {
+            return Ok(());
+        }
+        kill_tree(state.child.context(NOT_RUNNING)?)
     }
 }
 
@@ -288,5 +304,42 @@ fn signal_all(processes: &[RawPid], signal: Signal) {
     for process in processes.iter().copied().filter_map(Pid::from_raw) {
         // The process may have exited already.
         let _ = kill_process(process, signal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_has_been_reaped_is_not_signalled() {
+        let dir = tempfile::tempdir().unwrap();
+        let spawner = ChildSpawner::new().unwrap();
+        let args = vec!["-c".to_owned(), "exit 3".to_owned()];
+        let server =
+            ServerProcess::new(ProcessConfig::new("/bin/sh", args, dir.path().join("log")));
+        let run_until_reaped = || {
+            server.start(&spawner, |_| {}).unwrap();
+            while server.is_running() {
+                thread::sleep(POLL_PERIOD);
+            }
+        };
+
+        // A signal to the old id would fail with the kernel's error instead.
+        run_until_reaped();
+        let not_running = "the process is not running";
+        assert_eq!(server.pause().unwrap_err().to_string(), not_running);
+        assert_eq!(server.resume().unwrap_err().to_string(), not_running);
+        assert_eq!(server.exit_status().unwrap().unwrap().code(), Some(3));
+        assert_eq!(server.terminate().await.unwrap_err().to_string(), not_running);
+
+        // `Drop` and the callers of `stop_all` get their children from here.
+        run_until_reaped();
+        assert!(server.take_child().is_none());
+
+        // The end of a disk fault kills a server whether or not it has exited.
+        run_until_reaped();
+        server.kill().unwrap();
+        assert!(server.exit_status().unwrap().is_none());
     }
 }
