@@ -76,7 +76,7 @@ impl<P: Protocol> Cluster<P> {
     }
 }
 
-/// Feeds requests, messages and ticks to a node's core, one at a time.
+/// Feeds requests, messages and ticks to a node's core, one at a time, until its inbox is closed.
 async fn run_node<P: Protocol>(
     core: Arc<Mutex<P>>,
     mut inbox: UnboundedReceiver<Input<P::Message>>,
@@ -92,7 +92,11 @@ async fn run_node<P: Protocol>(
 
     loop {
         let input = tokio::select! {
-            input = inbox.recv() => input.unwrap_or(Input::Tick),
+            received = inbox.recv() => match received {
+                Some(input) => input,
+                // A kill closes the inbox shortly before it aborts this task.
+                None => return,
+            },
             _ = ticks.tick() => Input::Tick,
         };
 
@@ -252,5 +256,34 @@ impl<P: Protocol> SystemClient for NodeClient<P> {
                 Completion::unknown(operation, FailureCause::Rejected.with(reason))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::super::caspaxos::CasPaxos;
+    use super::*;
+
+    #[tokio::test]
+    async fn a_killed_node_fires_no_timeouts() {
+        let core = Arc::new(Mutex::new(CasPaxos::new(1, &[1, 2, 3])));
+        let network = Arc::new(Mutex::new(Network::<CasPaxos>::new()));
+        let (sender, inbox) = unbounded_channel();
+        let (_pause, paused) = watch::channel(false);
+
+        // The peers are down, so only a timeout can respond to this request.
+        let (client, mut response) = oneshot::channel();
+        lock(&network).inboxes.insert(1, sender);
+        lock(&network).send_request(1, "job", Change::Whereis, client);
+
+        // The task is polled once between the two steps of a kill.
+        lock(&network).inboxes.remove(&1);
+        let ended = run_node(core, inbox, paused, network).now_or_never();
+
+        assert_eq!(response.try_recv(), Err(TryRecvError::Closed));
+        assert!(ended.is_some());
     }
 }
