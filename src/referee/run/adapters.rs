@@ -105,9 +105,7 @@ mod tests {
 
     use super::*;
     use crate::plan::fault_plan::FaultPlan;
-    use crate::run::workload::contest::Contest;
     use crate::run::workload::context::Settings;
-    use crate::run::workload::generator::Generator;
     use crate::shared::faults::active::BrokenLinks;
     use crate::shared::finished::{Bounds, FinishedRun};
     use crate::shared::history::{Conflict, HISTORY_FORMAT, Header, View};
@@ -147,9 +145,7 @@ mod tests {
     fn run_with_hung_adapter() -> RunContext {
         let plan =
             FaultPlan { seed: 1, nodes: 2, length_ms: 0, faults: Vec::new(), deployment: None };
-        let generator = Generator::new(plan.seed, Capabilities::NAMES);
-        let contest = Contest::new(HungAdapter.nodes(), Capabilities::NAMES, &[]);
-        RunContext::new(Box::new(HungAdapter), Settings::default(), generator, contest, &plan)
+        RunContext::new(Box::new(HungAdapter), Capabilities::NAMES, &plan, Settings::default())
     }
 
     fn finished_run(fact: Option<Fact>) -> FinishedRun {
