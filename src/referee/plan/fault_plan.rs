@@ -26,6 +26,7 @@ use crate::shared::deployment::{Deployment, Regions};
 use crate::shared::faults::actions::ActionName;
 use crate::shared::faults::kinds::{FaultKind, FaultKinds};
 use crate::shared::faults::schedule::{Fault, Schedule};
+use crate::shared::faults::spec::FaultStep;
 
 /// The shortest run that has room for a fault and some calm before and after it.
 pub const SECONDS_MIN: u64 = 8;
@@ -132,7 +133,7 @@ impl FaultPlan {
             // All steps of a fault share a seed and a leader, so that they choose the same nodes.
             let target_seed = rng.random();
             let leader = nodes[rng.random_range(0..nodes.len())];
-            for (target, at_ms, until_ms) in steps {
+            for FaultStep { target, at_ms, until_ms } in steps {
                 self.faults.push(Fault {
                     id: self.faults.len() as u64 + 1,
                     group,

@@ -8,7 +8,7 @@
 //! leader therefore stays in the minority until it has been replaced, and its successor is
 //! partitioned within about a second. That works for short and long election timeouts alike.
 //!
-//! A *round* has these parts, of which the last two consist of steps of about a second:
+//! A *round* has these parts, of which the last two consist of faults of about a second:
 //!
 //! 1. A calm period. If the system supports it, a kill of all nodes and a second calm follow.
 //! 2. Five faults that each take the leader away from the majority.
@@ -35,7 +35,7 @@ const LONG_PARTITION_MS_MIN: u64 = 5_000;
 /// The time without faults at the end, in which the cluster recovers.
 const REST_MS: u64 = 5_000;
 /// The length of a short fault.
-const STEP_MS: Range<u64> = 600..1_600;
+const SHORT_FAULT_MS: Range<u64> = 600..1_600;
 /// The time from killing all nodes to restarting them.
 const KILLED_MS: u64 = 200;
 /// Leader partitions in a row. Together they outlast an election timeout of 2 to 4 s.
@@ -43,8 +43,9 @@ const LEADER_PARTITIONS: usize = 5;
 /// Partitions in a row in which several nodes reach a majority, so that candidates compete.
 const OVERLAPPING_PARTITIONS: usize = 3;
 /// The longest time that a round takes.
-const ROUND_MS_MAX: u64 =
-    (LEADER_PARTITIONS + OVERLAPPING_PARTITIONS) as u64 * STEP_MS.end + 2 * CALM_MS + KILLED_MS;
+const ROUND_MS_MAX: u64 = (LEADER_PARTITIONS + OVERLAPPING_PARTITIONS) as u64 * SHORT_FAULT_MS.end
+    + 2 * CALM_MS
+    + KILLED_MS;
 /// The message delay of each round. Short delays let more requests through, and long ones widen
 /// the races.
 const DELAYS_MS: [u32; 3] = [20, 100, 50];
@@ -87,12 +88,12 @@ impl FaultPlan {
             faults: Vec::new(),
         };
 
-        planner.add_step(FaultKind::Halves, long_ms);
+        planner.append_fault(FaultKind::Halves, long_ms);
         planner.now_ms += CALM_MS;
 
         // The last round may be incomplete, because `add_fault` drops the faults that end too late.
         let mut round = 0;
-        while planner.now_ms + STEP_MS.end < planner.end_ms {
+        while planner.now_ms + SHORT_FAULT_MS.end < planner.end_ms {
             planner.add_round(round);
             round += 1;
         }
@@ -105,7 +106,7 @@ struct StressPlanner<'a> {
     nodes: Candidates,
     is_supported: &'a dyn Fn(FaultKind) -> bool,
     rng: Xoshiro256PlusPlus,
-    /// The time at which the next step begins.
+    /// The time at which the next fault begins.
     now_ms: u64,
     /// No fault lasts beyond this time.
     end_ms: u64,
@@ -120,37 +121,36 @@ impl StressPlanner<'_> {
         // A kill or a partition should find a working leader, with delayed messages in flight.
         self.now_ms += CALM_MS;
         if (self.is_supported)(FaultKind::KillAll) {
-            self.add_step(FaultKind::KillAll, KILLED_MS);
+            self.append_fault(FaultKind::KillAll, KILLED_MS);
             self.now_ms += CALM_MS;
         }
 
         // The leader keeps a minority of followers in even rounds, and is alone in odd rounds.
         if round.is_multiple_of(2) {
-            self.add_short_steps(FaultKind::Halves, LEADER_PARTITIONS);
+            self.append_short_faults(FaultKind::Halves, LEADER_PARTITIONS);
         } else {
-            self.add_short_steps(FaultKind::Pause, 1);
-            self.add_short_steps(FaultKind::IsolateLeader, LEADER_PARTITIONS - 1);
+            self.append_short_faults(FaultKind::Pause, 1);
+            self.append_short_faults(FaultKind::IsolateLeader, LEADER_PARTITIONS - 1);
         }
 
         let has_ring = self.nodes.all.len() >= FaultKind::Ring.spec().least_nodes;
         let overlapping = if has_ring { FaultKind::Ring } else { FaultKind::Bridge };
-        self.add_short_steps(overlapping, OVERLAPPING_PARTITIONS);
+        self.append_short_faults(overlapping, OVERLAPPING_PARTITIONS);
 
         // The delay covers the whole round, whose end is known only now.
-        let all_links = self.nodes.links(|_| true);
-        let delay = Delay { links: all_links, ms: DELAYS_MS[round % DELAYS_MS.len()] };
+        let delay = Delay { links: self.nodes.all_links(), ms: DELAYS_MS[round % DELAYS_MS.len()] };
         self.add_fault(FaultKind::Delay, delay.into(), began_ms..self.now_ms.min(self.end_ms));
     }
 
-    fn add_short_steps(&mut self, kind: FaultKind, count: usize) {
+    fn append_short_faults(&mut self, kind: FaultKind, count: usize) {
         for _ in 0..count {
-            let length_ms = self.rng.random_range(STEP_MS);
-            self.add_step(kind, length_ms);
+            let length_ms = self.rng.random_range(SHORT_FAULT_MS);
+            self.append_fault(kind, length_ms);
         }
     }
 
     /// Adds a fault that begins at `now_ms`, and advances `now_ms` to its end.
-    fn add_step(&mut self, kind: FaultKind, length_ms: u64) {
+    fn append_fault(&mut self, kind: FaultKind, length_ms: u64) {
         let times = self.now_ms..self.now_ms + length_ms;
         let action = if kind == FaultKind::Halves {
             // A leader always keeps the same followers. Otherwise its heartbeats would reset the
@@ -159,8 +159,7 @@ impl StressPlanner<'_> {
         } else {
             // The kinds that this schedule uses have a single step.
             let steps = kind.steps(0, times.start, times.end, &mut self.rng);
-            let (target, ..) = steps[0];
-            target.choose(self.rng.random(), &self.nodes.all, LEADER)
+            steps[0].target.choose(self.rng.random(), &self.nodes.all, LEADER)
         };
 
         self.now_ms = times.end;
@@ -212,7 +211,7 @@ mod tests {
             let lengths: Vec<u64> = lengths.collect();
             assert_eq!(lengths[0], 12_000);
             assert!(
-                lengths.len() > 20 && lengths[1..].iter().all(|ms| STEP_MS.contains(ms)),
+                lengths.len() > 20 && lengths[1..].iter().all(|ms| SHORT_FAULT_MS.contains(ms)),
                 "{lengths:?}"
             );
             assert!(

@@ -27,13 +27,13 @@ const SWING_FORWARD: Target = BySeed(|nodes| skew(nodes, SWING_MS));
 
 fn jump_and_swing(from_ms: u64, until_ms: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let halfway_ms = from_ms.midpoint(until_ms);
-    let mut steps = vec![(JUMP, from_ms, Some(halfway_ms))];
+    let mut steps = vec![FaultStep::during(from_ms..halfway_ms, JUMP)];
 
     let swing_count = (until_ms - halfway_ms) / SWING_DURATION_MS;
     for swing in 0..swing_count {
         let target = if swing % 2 == 0 { SWING_BACK } else { SWING_FORWARD };
         let at_ms = halfway_ms + swing * SWING_DURATION_MS;
-        steps.push((target, at_ms, Some(at_ms + SWING_DURATION_MS)));
+        steps.push(FaultStep::during(at_ms..at_ms + SWING_DURATION_MS, target));
     }
     steps
 }

@@ -48,7 +48,7 @@ fn hang_leader(_: &Candidates, roles: &NodeRoles) -> FaultAction {
 }
 
 fn hang_minority(nodes: &Candidates, roles: &NodeRoles) -> FaultAction {
-    HangDisk { nodes: nodes.minority_with(roles.leader, &roles.followers) }.into()
+    HangDisk { nodes: nodes.minority_with_leader(roles) }.into()
 }
 
 /// Every sync on the affected disks is delayed.

@@ -82,8 +82,10 @@ impl FaultKind {
         rng: &mut Xoshiro256PlusPlus,
     ) -> Vec<FaultStep> {
         match self.spec().steps {
-            FaultSteps::One(target) => vec![(target, from_ms, Some(until_ms))],
-            FaultSteps::Alternate(targets) => vec![(targets[turn % 2], from_ms, Some(until_ms))],
+            FaultSteps::One(target) => vec![FaultStep::during(from_ms..until_ms, target)],
+            FaultSteps::Alternate(targets) => {
+                vec![FaultStep::during(from_ms..until_ms, targets[turn % 2])]
+            }
             FaultSteps::Several(plan_steps) => plan_steps(from_ms, until_ms, rng),
         }
     }
@@ -96,12 +98,12 @@ impl FaultKind {
         let leader = 1;
 
         let steps = self.sample_steps();
-        steps.iter().map(|(target, ..)| target.choose(seed, &nodes, leader).name()).collect()
+        steps.iter().map(|step| step.target.choose(seed, &nodes, leader).name()).collect()
     }
 
     /// Returns whether a step of this kind never ends, so that the fault must be the last of a run.
     pub fn outlasts_run(self) -> bool {
-        self.sample_steps().iter().any(|(.., until_ms)| until_ms.is_none())
+        self.sample_steps().iter().any(|step| step.until_ms.is_none())
     }
 
     /// Plans two example faults, because a definition consists of functions, which can only be

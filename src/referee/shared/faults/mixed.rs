@@ -1,8 +1,8 @@
 //! The faults that combine several actions at the same time.
 //!
-//! Each kind is a list of steps: a rule that chooses the action, the time at which the action
-//! begins, and the time at which it ends, if it does. All steps of a fault see the nodes in the
-//! same random order, so "the first node" is the same node in every step.
+//! Each kind is a list of *steps*, and each step applies one action for a part of the fault's time.
+//! All steps of a fault see the nodes in the same random order, so "the first node" is the same
+//! node in every step.
 
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -32,11 +32,11 @@ fn chaos(from_ms: u64, until_ms: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<Fault
     };
 
     vec![
-        (BySeed(lose_messages), near_percent(0), Some(near_percent(40))),
-        (BySeed(kill_first_node), near_percent(5), Some(near_percent(40))),
-        (BySeed(separate_random_minority), near_percent(15), Some(near_percent(65))),
-        (BySeed(pause_second_node), near_percent(25), Some(near_percent(45))),
-        (ByLeader(replace_follower), near_percent(60), Some(until_ms)),
+        FaultStep::during(near_percent(0)..near_percent(40), BySeed(lose_messages)),
+        FaultStep::during(near_percent(5)..near_percent(40), BySeed(kill_first_node)),
+        FaultStep::during(near_percent(15)..near_percent(65), BySeed(separate_random_minority)),
+        FaultStep::during(near_percent(25)..near_percent(45), BySeed(pause_second_node)),
+        FaultStep::during(near_percent(60)..until_ms, ByLeader(replace_follower)),
     ]
 }
 
@@ -53,9 +53,9 @@ fn core_only(from_ms: u64, until_ms: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Fau
     let permanent_from_ms = reconnected_ms - OVERLAP_MS;
 
     vec![
-        (BySeed(isolate_all), from_ms, Some(reconnected_ms)),
-        (BySeed(isolate_nodes_outside_core), permanent_from_ms, None),
-        (BySeed(kill_first_node), permanent_from_ms, None),
+        FaultStep::during(from_ms..reconnected_ms, BySeed(isolate_all)),
+        FaultStep::permanent_from(permanent_from_ms, BySeed(isolate_nodes_outside_core)),
+        FaultStep::permanent_from(permanent_from_ms, BySeed(kill_first_node)),
     ]
 }
 

@@ -28,7 +28,7 @@ pub(super) const HALVES: FaultSpec = FaultSpec::new(
 );
 
 fn leader_in_minority(nodes: &Candidates, roles: &NodeRoles) -> FaultAction {
-    nodes.separate(&nodes.minority_with(roles.leader, &roles.followers))
+    nodes.separate(&nodes.minority_with_leader(roles))
 }
 
 fn leader_in_majority(nodes: &Candidates, roles: &NodeRoles) -> FaultAction {
@@ -104,7 +104,7 @@ fn flap(from_ms: u64, until_ms: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultS
         // The end of the fault may shorten the last partition. If too little is left, the partition
         // would be over before the referee's probes could confirm it.
         if heals_ms - begins_ms >= FLAP_MS.start {
-            steps.push((BySeed(separate_random_minority), begins_ms, Some(heals_ms)));
+            steps.push(FaultStep::during(begins_ms..heals_ms, BySeed(separate_random_minority)));
         }
 
         begins_ms = heals_ms + rng.random_range(FLAP_MS);

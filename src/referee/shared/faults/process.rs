@@ -11,7 +11,7 @@ use super::target::{Candidates, NodeRoles};
 pub(super) const KILL: FaultSpec = FaultSpec::new("kill", One(ByLeader(kill_minority)));
 
 fn kill_minority(nodes: &Candidates, roles: &NodeRoles) -> FaultAction {
-    Kill { nodes: nodes.minority_with(roles.leader, &roles.followers) }.into()
+    Kill { nodes: nodes.minority_with_leader(roles) }.into()
 }
 
 /// All nodes are killed, so only the data on their disks survives.

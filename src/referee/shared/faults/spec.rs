@@ -4,6 +4,8 @@
 //! each of which applies one action, such as a kill, to the nodes that its [`Target`] chooses. Most
 //! kinds have a single step.
 
+use std::ops::Range;
+
 use rand::rngs::Xoshiro256PlusPlus;
 
 use super::target::Target;
@@ -11,8 +13,7 @@ use super::target::Target;
 /// The definition of a kind of fault.
 #[derive(Clone, Copy)]
 pub struct FaultSpec {
-    /// The name in `--faults` and in files. It is the name of the `FaultKind` variant, in
-    /// kebab-case.
+    /// The name in `--faults`. It must equal the name under which the `FaultKind` is serialised.
     pub name: &'static str,
     /// The shortest duration in which the fault can have an effect, including an election.
     pub least_ms: u64,
@@ -48,6 +49,22 @@ pub(super) enum FaultSteps {
     Several(fn(from_ms: u64, until_ms: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
 }
 
-/// A step as `(target, at_ms, until_ms)`, in milliseconds since the run began. A step without an
-/// end outlasts the run.
-pub type FaultStep = (Target, u64, Option<u64>);
+/// A step whose times are known, but whose nodes are not chosen yet. Times are in milliseconds
+/// since the run began.
+#[derive(Clone, Copy)]
+pub struct FaultStep {
+    pub target: Target,
+    pub at_ms: u64,
+    /// `None` if the step outlasts the run.
+    pub until_ms: Option<u64>,
+}
+
+impl FaultStep {
+    pub(super) fn during(times_ms: Range<u64>, target: Target) -> Self {
+        Self { target, at_ms: times_ms.start, until_ms: Some(times_ms.end) }
+    }
+
+    pub(super) fn permanent_from(at_ms: u64, target: Target) -> Self {
+        Self { target, at_ms, until_ms: None }
+    }
+}

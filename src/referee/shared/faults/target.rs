@@ -76,9 +76,9 @@ impl Candidates {
     }
 
     /// Returns a minority of the largest size that includes the leader, in ascending order.
-    pub fn minority_with(&self, leader: NodeId, followers: &[NodeId]) -> Vec<NodeId> {
-        let mut nodes = followers[..self.minority - 1].to_vec();
-        nodes.push(leader);
+    pub fn minority_with_leader(&self, roles: &NodeRoles) -> Vec<NodeId> {
+        let mut nodes = roles.followers[..self.minority - 1].to_vec();
+        nodes.push(roles.leader);
         nodes.sort_unstable();
         nodes
     }
@@ -89,7 +89,7 @@ impl Candidates {
     }
 
     /// Returns the links for which `is_wanted` holds. A node has no link to itself.
-    pub fn links(&self, is_wanted: impl Fn(DirectedLink) -> bool) -> Vec<DirectedLink> {
+    fn links(&self, is_wanted: impl Fn(DirectedLink) -> bool) -> Vec<DirectedLink> {
         let mut links = Vec::new();
         for &from in &self.all {
             for &to in &self.all {
@@ -132,8 +132,7 @@ mod tests {
     ) -> ActiveFaults {
         let nodes = (1..=nodes).collect::<Vec<_>>();
         let steps = kind.steps(turn, 0, 10_000, &mut Xoshiro256PlusPlus::seed_from_u64(seed));
-        let (target, ..) = steps[step];
-        let action = target.choose(seed, &nodes, leader);
+        let action = steps[step].target.choose(seed, &nodes, leader);
         let mut active = ActiveFaults::new(nodes);
         let kind = kind.to_string();
         let leader = Some(leader);
