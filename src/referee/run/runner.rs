@@ -70,8 +70,8 @@ pub enum RunnerError {
 /// Once the workload has begun, a failure ends the run early but is not an error, because the
 /// history may already prove a violation. The record then has a fact [`FactKind::Unfinished`].
 ///
-/// When `stop` becomes true, the run is aborted with [`RunnerError::Interrupted`]. No process or
-/// task outlives the run, regardless of how it ends.
+/// When `stop` becomes true, the run is aborted with [`RunnerError::Interrupted`]. However the run
+/// ends, its tasks are aborted, and the system is stopped or dropped, which kills its nodes.
 pub async fn run(
     system: &dyn System,
     plan: &FaultPlan,
@@ -82,57 +82,18 @@ pub async fn run(
 ) -> Result<RunRecord, RunnerError> {
     let started_at = Instant::now();
     on_phase(RunPhase::Starting);
-    let started = tokio::select! {
-        started = start(system, plan, nodes) => started,
-        () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
-    };
-    let running = started
-        .map_err(|reason| RunnerError::Start { system: system.name().to_owned(), reason })?;
+    let running = start_unless_stopped(system, plan, nodes, &mut stop).await?;
     let context = Arc::new(RunContext::new(running, system.capabilities(), plan, settings));
 
-    // The first branch that completes cancels the others. The tasks are kept outside of the
-    // branches, so that they can be shut down in order however the run ends.
-    let mut tasks = Tasks::new(context.clone());
-    let mut adapters = AdapterMonitor::default();
-    let end = tokio::select! {
-        result = run_phases(plan, system, &mut tasks, on_phase) => match result {
-            Ok(warnings) => RunEnd::Completed { warnings },
-            Err(reason) => RunEnd::Failed(reason),
-        },
-        reason = context.running.breakdown() => RunEnd::Failed(reason),
-        () = context.recorder.wait_until_full() => RunEnd::Failed(anyhow!(TOO_LONG)),
-        () = wait_for_stop(&mut stop) => RunEnd::Interrupted,
-        never = adapters.watch(&context) => never,
-    };
-
-    // The history ends before the tasks are aborted, because an aborted application gives up its
-    // lock without recording that.
-    let events = end_history(&context, &mut tasks, &end).await;
-    tasks.shut_down().await;
-    let (mut warnings, mut failure) = match end {
-        RunEnd::Completed { warnings } => (warnings, None),
-        RunEnd::Failed(reason) => (Vec::new(), Some(reason)),
-        RunEnd::Interrupted => return Err(RunnerError::Interrupted),
-    };
-
-    let mut facts = context.running.facts().await;
-    facts.extend(adapters.latency());
-    if failure.is_none() {
-        // A program may have crashed since it was last polled.
-        failure = context.running.breakdown().now_or_never();
-    }
-    if let Some(reason) = &failure {
-        facts.push(Fact::of(FactKind::Unfinished, format!("{reason:#}")));
-    }
-    facts.extend(context.doubts().iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
-
+    let recording = record_history(&context, system, plan, &mut stop, on_phase).await?;
+    let Recording { events, facts, mut warnings, has_failed } = recording;
     let schedule = nemesis::resolved_schedule(plan, context.running.nodes(), &events);
     let header = create_header(&context, system, plan, &schedule);
 
     // After a failure, nodes may still be paused or partitioned, so the system is only dropped,
     // which kills them.
     on_phase(RunPhase::Stopping);
-    if failure.is_some() {
+    if has_failed {
         drop(context);
     } else if let Err(reason) = stop_system(context).await {
         warnings.push(format!("it did not shut down cleanly: {reason:#}"));
@@ -140,14 +101,20 @@ pub async fn run(
     Ok(RunRecord { header, events, schedule, facts, warnings, took: started_at.elapsed() })
 }
 
-/// The reason why the phases of a run are over.
-enum RunEnd {
-    Completed { warnings: Vec<String> },
-    Failed(anyhow::Error),
-    Interrupted,
+async fn start_unless_stopped(
+    system: &dyn System,
+    plan: &FaultPlan,
+    nodes: usize,
+    stop: &mut watch::Receiver<bool>,
+) -> Result<Box<dyn Running>, RunnerError> {
+    let started = tokio::select! {
+        started = start(system, plan, nodes) => started,
+        () = wait_for_stop(stop) => return Err(RunnerError::Interrupted),
+    };
+    started.map_err(|reason| RunnerError::Start { system: system.name().to_owned(), reason })
 }
 
-/// Starts a system, and puts the plan's distances between its nodes.
+/// Starts a system, and adds the latency between the plan's regions to its links.
 async fn start(
     system: &dyn System,
     plan: &FaultPlan,
@@ -165,10 +132,87 @@ async fn start(
     Ok(running)
 }
 
+/// The reason why the phases of a run are over.
+enum RunEnd {
+    Completed { warnings: Vec<String> },
+    Failed(anyhow::Error),
+    Interrupted,
+}
+
+/// Everything that was observed while the system ran.
+struct Recording {
+    events: Vec<HistoryEvent>,
+    facts: Vec<Fact>,
+    warnings: Vec<String>,
+    /// True if the run is unfinished. One of the facts then gives the reason.
+    has_failed: bool,
+}
+
+/// Runs the phases until they are complete or something cuts them short. Then ends the history and
+/// the tasks, but leaves the system running.
+async fn record_history(
+    context: &Arc<RunContext>,
+    system: &dyn System,
+    plan: &FaultPlan,
+    stop: &mut watch::Receiver<bool>,
+    on_phase: &(dyn Fn(RunPhase) + Sync),
+) -> Result<Recording, RunnerError> {
+    // The first branch that completes cancels the others. The tasks are kept outside of the
+    // branches, so that they can be shut down in order however the run ends.
+    let mut tasks = Tasks::new(context.clone());
+    let mut adapters = AdapterMonitor::default();
+    let end = tokio::select! {
+        result = run_phases(system, plan, &mut tasks, on_phase) => match result {
+            Ok(warnings) => RunEnd::Completed { warnings },
+            Err(reason) => RunEnd::Failed(reason),
+        },
+        reason = context.running.breakdown() => RunEnd::Failed(reason),
+        () = context.recorder.wait_until_full() => RunEnd::Failed(anyhow!(TOO_LONG)),
+        () = wait_for_stop(stop) => RunEnd::Interrupted,
+        never = adapters.watch(context) => never,
+    };
+
+    // The history ends before the tasks are aborted, because an aborted application gives up its
+    // lock without recording that.
+    let events = end_history(context, &mut tasks, &end).await;
+    tasks.shut_down().await;
+
+    add_facts(context, &adapters, events, end).await
+}
+
+/// Completes the recording with the facts of the system, the reason for a failure, and the doubts.
+/// An interrupted run has no recording.
+async fn add_facts(
+    context: &RunContext,
+    adapters: &AdapterMonitor,
+    events: Vec<HistoryEvent>,
+    end: RunEnd,
+) -> Result<Recording, RunnerError> {
+    let (warnings, mut failure) = match end {
+        RunEnd::Completed { warnings } => (warnings, None),
+        RunEnd::Failed(reason) => (Vec::new(), Some(reason)),
+        RunEnd::Interrupted => return Err(RunnerError::Interrupted),
+    };
+
+    let mut facts = context.running.facts().await;
+    facts.extend(adapters.latency());
+
+    // A program may have crashed since `breakdown` was last polled.
+    if failure.is_none() {
+        failure = context.running.breakdown().now_or_never();
+    }
+    if let Some(reason) = &failure {
+        facts.push(Fact::of(FactKind::Unfinished, format!("{reason:#}")));
+    }
+
+    facts.extend(context.doubts().iter().map(|doubt| Fact::of(FactKind::Doubt, doubt)));
+    Ok(Recording { events, facts, warnings, has_failed: failure.is_some() })
+}
+
 /// Runs the workload and the faults, and reads the final state. Returns warnings for the report.
 async fn run_phases(
-    plan: &FaultPlan,
     system: &dyn System,
+    plan: &FaultPlan,
     tasks: &mut Tasks,
     on_phase: &(dyn Fn(RunPhase) + Sync),
 ) -> anyhow::Result<Vec<String>> {
@@ -230,7 +274,7 @@ fn doubt_if_unread(context: &RunContext, unread: usize) {
     }
 }
 
-/// Notes a doubt if the longest outage took up most of the run, because it has tested nothing.
+/// Notes a doubt if the longest outage took up most of the run, which then tested little.
 fn doubt_if_mostly_down(context: &RunContext, outage: Duration, run_length: Duration) {
     if outage > run_length / 2 {
         context.doubts().insert(format!(
@@ -243,7 +287,8 @@ fn doubt_if_mostly_down(context: &RunContext, outage: Duration, run_length: Dura
 
 /// Records the last events, and returns the history. Only a complete run gets the event `End`.
 async fn end_history(context: &RunContext, tasks: &mut Tasks, end: &RunEnd) -> Vec<HistoryEvent> {
-    // One more tick records a stall that may have caused a failure.
+    // A tick checks whether the referee's own machine has stalled. The last one records a stall
+    // that may have caused a failure.
     tasks.stop_ticks().await;
     context.tick();
 
