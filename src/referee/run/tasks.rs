@@ -1,9 +1,14 @@
 //! The tasks of a run's workload, from their start to their end.
 //!
-//! The tasks end at different times. Clients, lease holders and applications stop by themselves at
-//! the end of the workload. Observers and ticks run until they are aborted. Watchers stay until the
-//! final reads are over, and then catch up. If a run ends early, [`Tasks::shut_down`] aborts
-//! whatever is left.
+//! The tasks end at different times:
+//!
+//! - Clients, lease holders and applications stop by themselves at the end of the workload.
+//! - Observers, which read the local state of each node, are aborted after those have stopped.
+//! - Watchers stay until the final reads are over, and then catch up.
+//! - *Ticks*, which check regularly whether the referee's own machine has stalled, continue until
+//!   the history ends.
+//!
+//! If a run ends early, [`Tasks::shut_down`] aborts whatever is left.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,9 +88,14 @@ impl Tasks {
         let ticking = run.clone();
         self.ticks.spawn(async move { ticking.tick_forever().await });
 
-        let RunClients { random, writing, holding, reading, verifying } =
-            RunClients::new(run, capabilities);
-        for caller in holding {
+        let RunClients {
+            random,
+            planned_writers,
+            lease_holders,
+            planned_readers,
+            immediate_readers,
+        } = RunClients::new(run, capabilities);
+        for caller in lease_holders {
             self.holders.spawn(clients::hold_names(run.clone(), caller, capabilities, seed, end));
         }
         self.applications.spawn(run_applications(run.clone(), end));
@@ -101,12 +111,14 @@ impl Tasks {
         for caller in random {
             self.clients.spawn(clients::make_random_calls(run.clone(), caller, load, end));
         }
-        for (callers, kind) in [(writing, PlannedKind::Writes), (reading, PlannedKind::Reads)] {
+        for (callers, kind) in
+            [(planned_writers, PlannedKind::Writes), (planned_readers, PlannedKind::Reads)]
+        {
             for caller in callers {
                 self.clients.spawn(clients::make_planned_calls(run.clone(), caller, kind, end));
             }
         }
-        for caller in verifying {
+        for caller in immediate_readers {
             self.clients.spawn(clients::make_immediate_reads(run.clone(), caller, end));
         }
     }

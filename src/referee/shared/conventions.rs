@@ -17,7 +17,7 @@ pub const FIRST_KEPT: &str = "kept-1-c";
 /// that joins a group and never leaves: `message-0`, `message-1`, and so on.
 pub const MESSAGE_PREFIX: &str = "message-";
 
-/// Minimum number of attempts at each of the reads that end a run.
+/// Minimum number of attempts at each of the reads that end a run, unless their time runs out.
 pub const READ_TRIES: usize = 8;
 
 /// The time that a cluster gets to work off its backlog after the last fault.

@@ -1,8 +1,9 @@
 //! The events of watches, as a history records them.
 //!
-//! A *watcher* opens a stream of changes at one node. When the stream ends, the watcher resumes at
-//! another node, from the position that it has reached. The history records everything that the
-//! streams report, so that the referee can check whether a change was lost, repeated or reordered.
+//! A *watcher* opens a stream of changes at one node. When the stream ends, the watcher resumes
+//! from the position that it has reached, often at another node. The history records everything
+//! that the streams report, so that the referee can check whether a change was lost, repeated or
+//! reordered.
 //!
 //! A *grant* is one registration of a name, or one membership of a group. A *revision* is a
 //! position in the system's sequence of changes. It is `None` if the system does not number its

@@ -6,8 +6,8 @@
 //! first have ended, and completes when a response shows that the lease is gone. Without such a
 //! response the call stays open, so the checker may place it at any later time, or leave it out.
 //!
-//! For example, a lease with a TTL of 3 s gets its last keep-alive at 10 s, and a keep-alive at 15
-//! s finds it expired. Its names may disappear at any instant from 13 s to 15 s. A lookup that
+//! For example, a lease with a TTL of 3 s gets its last keep-alive at 10 s, and a keep-alive at
+//! 15 s finds it expired. Its names may disappear at any instant from 13 s to 15 s. A lookup that
 //! finds one of them free at 12 s is still a violation.
 
 use std::collections::BTreeSet;

@@ -4,7 +4,8 @@
 //! There are several kinds of client, so that slow operations of one kind do not hold up the
 //! others. This file has a loop for each kind, which decides *when* to send. Other modules decide
 //! *what* to send. Each loop runs until `end`, which is a time since the start of the run, and then
-//! returns its process for the final reads.
+//! returns its process for the final reads. A *process* is a client as the history sees it: see
+//! [`ClientProcess`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,26 +32,26 @@ pub struct RunClients {
     /// Clients for random operations, spread over all nodes.
     pub random: Vec<ClientProcess>,
     /// One client on each node for planned writes.
-    pub writing: Vec<ClientProcess>,
+    pub planned_writers: Vec<ClientProcess>,
     /// One client on each node that holds names under leases, if the system has leases.
-    pub holding: Vec<ClientProcess>,
+    pub lease_holders: Vec<ClientProcess>,
     /// One client on each node for planned reads.
-    pub reading: Vec<ClientProcess>,
+    pub planned_readers: Vec<ClientProcess>,
     /// One client on each node for the reads that immediately follow a write at another node.
-    pub verifying: Vec<ClientProcess>,
+    pub immediate_readers: Vec<ClientProcess>,
 }
 
 impl RunClients {
     /// Creates the processes, and numbers them from 0 in the order of the fields.
     pub fn new(run: &RunContext, capabilities: Capabilities) -> Self {
         let nodes = run.running.nodes();
-        let step = Self::count(run, capabilities) as u64;
+        let client_count = Self::count(run, capabilities) as u64;
         let mut process = 0;
         let mut on_each_node = |per_node: usize| {
             let mut callers = Vec::new();
             for node in nodes.repeat(per_node) {
                 let client = run.running.client(node);
-                callers.push(ClientProcess { process, step, node, client });
+                callers.push(ClientProcess { process, client_count, node, client });
                 process += 1;
             }
             callers
@@ -58,20 +59,22 @@ impl RunClients {
 
         let clients = Self {
             random: on_each_node(run.settings.clients_per_node),
-            writing: on_each_node(1),
-            holding: on_each_node(usize::from(capabilities.leases)),
-            reading: on_each_node(1),
-            verifying: on_each_node(1),
+            planned_writers: on_each_node(1),
+            lease_holders: on_each_node(usize::from(capabilities.leases)),
+            planned_readers: on_each_node(1),
+            immediate_readers: on_each_node(1),
         };
-        debug_assert_eq!(process, step, "`count` must include every client");
+        debug_assert_eq!(process, client_count, "`count` must include every client");
         clients
     }
 
     /// Returns the number of clients of all kinds.
     pub fn count(run: &RunContext, capabilities: Capabilities) -> usize {
-        let holding = usize::from(capabilities.leases);
-        let writing_reading_verifying = 3;
-        let per_node = run.settings.clients_per_node + holding + writing_reading_verifying;
+        // Every node has a planned writer, a planned reader and an immediate reader.
+        const ALWAYS_PRESENT: usize = 3;
+
+        let lease_holders = usize::from(capabilities.leases);
+        let per_node = run.settings.clients_per_node + lease_holders + ALWAYS_PRESENT;
         run.running.nodes().len() * per_node
     }
 }

@@ -135,7 +135,7 @@ pub struct ClientProcess {
     /// The current number of the process in the history.
     pub process: u64,
     /// The number of all clients. It is added to `process` to get a number that nobody else uses.
-    pub step: u64,
+    pub client_count: u64,
     pub node: NodeId,
     pub client: Box<dyn SystemClient>,
 }
@@ -197,7 +197,7 @@ impl RunContext {
 
         // The operation may take effect at any later time, so its process number is retired.
         if let Completion::Info(_) = completion {
-            caller.process += caller.step;
+            caller.process += caller.client_count;
             self.connect(caller, caller.node);
         }
 
