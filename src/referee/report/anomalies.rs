@@ -2,8 +2,9 @@
 //!
 //! An *anomaly* is a violation of any guarantee, whether or not the system claims that guarantee.
 //! Many anomalies cite the same operations, and an operation with its raw events is large. Each
-//! cited operation is therefore stored once, and anomalies refer to it by index. Once the size
-//! limit is reached, further anomalies are listed without the operations that do not fit.
+//! cited operation is therefore stored once, as a [`Call`], and anomalies refer to it by index.
+//! Once the size limit is reached, further anomalies are listed without the operations that do not
+//! fit.
 
 use std::collections::HashMap;
 
@@ -56,7 +57,7 @@ struct Anomaly {
     calls: Vec<usize>,
     /// The operation whose response cannot be right, as an index in the same list.
     culprit: Option<usize>,
-    /// True if operations were omitted because of the size limit.
+    /// True if `calls` omits operations, because of [`CALLS_MAX`] or of the page's size limit.
     #[serde(rename = "cut")]
     truncated: bool,
     /// The command that repeats the check when it is run in the run's directory.

@@ -2,7 +2,8 @@
 //!
 //! "Lost 3 acknowledged writes" helps more than "is not linearizable", but is true of only some
 //! violations. Each function that returns [`Evidence`] tests one such interpretation, and returns
-//! `None` if no violation of the guarantee supports it.
+//! `None` if no violation of the guarantee supports it. A violation's `calls` are the operations
+//! that prove it, and its `culprit` is the one whose response cannot be right.
 
 use super::counterexample::ShortestCounterexample;
 use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOutcome};
@@ -22,7 +23,8 @@ pub(super) struct Evidence {
     pub counterexample: ShortestCounterexample,
 }
 
-/// Finds a transaction of a teaching model that some servers committed and the others aborted.
+/// Finds a transaction that some servers committed and the others aborted, as can happen in the
+/// referee's own implementation of three-phase commit.
 pub(super) fn split_commit(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evidence> {
     let mut splits = Vec::new();
     for InterruptedRegistration { name, owner, outcome } in &interrupted::find(timeline) {

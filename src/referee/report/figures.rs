@@ -16,8 +16,8 @@ use crate::analysis::owners::Duplicate;
 use crate::analysis::stale::StaleReads;
 use crate::analysis::words::plural;
 
-/// A difference that ends this close to the last observation counts as lasting until the end of the
-/// run.
+/// If the servers still differ on a key at the end of the run, a period of that key that ends this
+/// close to the last observation counts as lasting until the end.
 const LAST_VIEWS_MS: f64 = 2_000.0;
 const UNTIL_THE_END: &str = "until the end";
 
@@ -173,8 +173,8 @@ fn stalls(found: &Findings) -> Option<Measured> {
     Some(Measured::with_note(found.stalls_ms.len(), note))
 }
 
-/// Says how long names had two owners, as in "for up to 3.7 s" or "until the end". Returns `None`
-/// if there are no periods.
+/// Says how long names had two owners, as in "for up to 3.7 s", "until the end", or "(2 of them
+/// until the end)". Returns `None` if there are no periods.
 pub(super) fn time_with_two_owners<'a>(
     found: &Findings,
     periods: impl Iterator<Item = &'a Duplicate> + Clone,

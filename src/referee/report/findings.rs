@@ -2,7 +2,7 @@
 //!
 //! [`analyse`] runs all checks and analyses on a run's history, and collects their results in
 //! [`Findings`]. The findings are also serialized into `report.json`, so scripts depend on the
-//! names of their fields. All times are in milliseconds since the run began.
+//! names of their fields. Times are in milliseconds, and instants count from the start of the run.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ pub struct Findings {
     pub impact: Vec<PlaceImpact>,
     /// `None` if the run had no applications.
     pub lock: Option<LockImpact>,
-    /// The leader just before the first fault or, without one, in the first view.
+    /// The leader just before the first fault, or else the first leader that any node reported.
     pub first_leader: Option<NodeId>,
     /// The TTL of the applications.
     pub ttl_ms: Option<u64>,

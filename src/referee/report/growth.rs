@@ -3,7 +3,8 @@
 //! A *harm* is a period in which clients noticed something bad, such as blocked writes. Its length
 //! alone can mislead: 5 s of blocked writes may be an election, or the whole of a partition that
 //! might as well have lasted an hour. A *remedy* is what can end a harm while its fault continues,
-//! and a *heal* is the end of a fault.
+//! and a *heal* is the end of a fault. The result is a [`Growth`], which the table shows as a
+//! *mark* beside the harm's length, as in "5.2 s (until the heal)".
 //!
 //! It is not enough that a harm was present at the heal. If a partition is about as long as the
 //! TTL, a lock of `cp` is vacant at the heal, but a longer partition would add nothing. A harm is

@@ -10,7 +10,7 @@
 //! The texts and figures that the outputs share:
 //! - `opening`, `behaviour`: the summary of the faults, and of what clients noticed
 //! - `prose`, `about`: each system's verdict as text, and a description of the system
-//! - `overview`: the table of the first screen, in which `growth` marks the harms that last
+//! - `overview`: the table that compares the systems, in which `growth` marks the harms that last
 //! - `figures`, `impact`: further figures, for the whole run and for each region or side
 //!
 //! The outputs:

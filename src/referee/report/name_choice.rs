@@ -19,9 +19,11 @@ const NAMES_MAX: usize = 30;
 /// The reason to show a name, the most interesting one first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// The first name that `alice` and `bob` compete for, or else one that should outlast the run.
+    /// The first name that the scripted clients `alice` and `bob` compete for during a partition,
+    /// or else a name that should outlast the run.
     Demonstration,
     TwoOwnersInPartition,
+    /// The name had two owners at another time, or has a conflict record.
     TwoOwners,
     DiffersAtEnd,
     /// The name is involved in the violation of a claimed guarantee.
@@ -33,7 +35,7 @@ enum Class {
     Other,
 }
 
-/// The sort key of a name. The lowest rank is the most interesting one.
+/// The sort key of a name. A more interesting name sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     class: Class,
@@ -61,7 +63,7 @@ struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
-    /// Puts every name into the lowest class.
+    /// Puts every name into the least interesting class.
     fn of_requested_names(timelines: &[Timeline<'a>]) -> Self {
         let lowest = Rank { class: Class::Other, grants: 0, first_requested: u64::MAX };
         let mut ranks: BTreeMap<&str, Rank> = BTreeMap::new();

@@ -3,6 +3,7 @@
 //! The timeline shows a name from two points of view. A *node row* has the grants that one node
 //! showed in its local state. An *owner row* has the grants of one client, as far as that client
 //! knew. Requests, stale reads, periods with two owners and resolved conflicts are drawn on top.
+//! A *grant* is one successful registration of the name, and has its own fencing token.
 //!
 //! All times are in milliseconds since the run began.
 
@@ -137,8 +138,9 @@ struct Resolution<'a> {
     loser: &'a str,
 }
 
-/// Returns the rows of the chosen names in one run. A *mark* is anything that is drawn in a row.
-/// Skips a name if it has no marks, or if it would bring their total number above `marks_max`.
+/// Returns the rows of the chosen names in one run. A *mark* is a stretch, grant, operation or
+/// stale period in a row. Skips a name if it has no marks, or if it would bring their total number
+/// above `marks_max`.
 pub(super) fn of_names<'a>(
     timeline: &Timeline<'a>,
     found: &'a Findings,
@@ -369,7 +371,7 @@ fn no_response_bar<'a>(timeline: &Timeline, request: &GrantRequest<'a>) -> Grant
     }
 }
 
-/// Returns when the grant's lease expires, if it does so within the run.
+/// Returns when the grant's lease expires, unless it was revoked or outlasts the run.
 fn lease_expiry(timeline: &Timeline, grant: &AckedGrant) -> Option<f64> {
     let lease = timeline.leases.get(grant.lease?)?;
     if lease.proofs.is_empty() || lease.revoked.is_some() {

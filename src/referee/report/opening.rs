@@ -6,7 +6,7 @@
 //!
 //! All of it comes from the histories, and none from the name of a fault, because a fault may fail
 //! to take effect in some systems. The faults are therefore described as they happened in the
-//! *reference run*, which is the run that experienced the most.
+//! *reference run*, which is the run in which the most faults took effect.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
-//! The table of the first screen, for both the terminal and the page.
+//! The overview table, which compares the systems at the top of the page and in the terminal.
 //!
 //! Each row is a *harm* that an application can notice, such as blocked writes, and each column is
 //! a system. The table has one point of view: a client that knows all servers, and fails over. A
-//! cell is the longest period at the client that fared worst. It is never a count, which would
-//! describe the workload.
+//! cell is the longest period at the client that fared worst, or says only whether writes were
+//! lost. It is never a count, which would describe the workload.
 //!
 //! A cell also has a *rating*, which compares it with the other systems, and may have a *mark*,
 //! which says whether a longer fault would prolong the harm (see `growth`).

@@ -44,7 +44,7 @@ pub(super) fn leaders(timeline: &Timeline) -> Vec<Leadership> {
     leaders
 }
 
-/// A period in which a node was running but served no request, in milliseconds of the run.
+/// An outage of a node that was running, in milliseconds of the run.
 #[derive(Serialize)]
 pub(super) struct Silence {
     from: f64,
@@ -123,7 +123,7 @@ pub(super) struct LatencyPoint {
 
 serialize_as_array!(LatencyPoint: p50_ms, p99_ms, max_ms);
 
-/// Returns a point for each second of the run, or `None` if no request was served in that second.
+/// Returns an entry for each second of the run, which is `None` if no request was served in it.
 pub(super) fn latencies(timeline: &Timeline) -> Vec<Option<LatencyPoint>> {
     let point = |Quantiles { p50_ms, p99_ms, max_ms, .. }| LatencyPoint { p50_ms, p99_ms, max_ms };
     latency::by_second(timeline).into_iter().map(|second| second.map(point)).collect()
@@ -171,6 +171,7 @@ pub(super) fn divergence(found: &Findings) -> Vec<DivergenceStep> {
 /// The end of a fault, and the time that the nodes then took to converge.
 pub(super) struct HealMark {
     at_ms: f64,
+    /// `None` if the nodes never converged.
     agreed_after_ms: Option<f64>,
 }
 
