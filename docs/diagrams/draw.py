@@ -189,6 +189,39 @@ def tour_ap():
     diagram.save("tour-ap.svg")
 
 
+def tour_comparison():
+    diagram = Diagram("The referee finds two owners of a name in ap", "Minority", "Referee", "Majority")
+    diagram.note(1, "plan: which fault comes when")
+    diagram.event("run: the nemesis installs the partition, and probes the links")
+    diagram.message(1, 0, "Alice registers scheduler")
+    diagram.message(0, 1, "granted")
+    diagram.message(1, 2, "Bob registers scheduler")
+    diagram.message(2, 1, "granted: split brain", RED)
+    diagram.event("The partition heals, the servers converge and stop, and only the history remains")
+    diagram.note(1, "analysis: the two holds overlap")
+    diagram.note(1, "guarantees: one-owner is violated")
+    diagram.note(1, "report: violated, not claimed")
+    diagram.save("tour-comparison.svg")
+
+
+def tour_holder():
+    diagram = Diagram("A holder in cp, with a TTL of 10 s", "Alice", "Her client", "Servers")
+    diagram.message(0, 1, "campaign")
+    diagram.message(1, 2, "0 s: create a lease, register billing")
+    diagram.message(2, 1, "granted, fencing token 7")
+    diagram.message(1, 0, "held, with a deadline at 9 s")
+    diagram.message(1, 2, "3 s: keep-alive")
+    diagram.message(2, 1, "renewed, with a digest")
+    diagram.note(1, "the digests match: deadline at 12 s")
+    diagram.event("A partition separates Alice from the majority")
+    diagram.message(1, 2, "keep-alives to each server fail", RED)
+    diagram.message(1, 0, "12 s: the name is lost", RED)
+    diagram.note(0, "stops working")
+    diagram.note(2, "13 s or later: may free the name")
+    diagram.save("tour-holder.svg")
+
+
 if __name__ == "__main__":
-    for draw in (election, lease, fencing, merge, bootstrap, tour_write, tour_cp, tour_ap):
+    tours = (tour_write, tour_cp, tour_ap, tour_comparison, tour_holder)
+    for draw in (election, lease, fencing, merge, bootstrap, *tours):
         draw()

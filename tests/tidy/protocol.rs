@@ -1,4 +1,4 @@
-//! Checks that the protocol's pages and the tour lead into code that exists.
+//! Checks that the protocol's pages and the tours lead into code that exists.
 //!
 //! A rule is a section such as `### C4. Title`. Its line `*Code:*` links to source files, and its
 //! line `*Test:*` links to tests by their names.
@@ -88,24 +88,27 @@ fn each_rule_names_its_code_and_a_test() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// Returns whether a Rust file defines a function or a type, such as `Table::apply` or `Table`.
+/// Returns whether a file in Rust, Python or Elixir defines an item, such as `Table::apply`.
 fn defines(source: &str, item: &str) -> bool {
     let name = item.rsplit("::").next().unwrap_or_default();
     let words: Vec<&str> = source.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-    words.windows(2).any(|pair| matches!(pair[0], "fn" | "struct" | "enum") && pair[1] == name)
+    let keywords = ["fn", "struct", "enum", "trait", "class", "def", "defp"];
+    words.windows(2).any(|pair| keywords.contains(&pair[0]) && pair[1] == name)
 }
 
 #[test]
 fn the_functions_and_types_of_the_tour_exist() {
-    let page = root().join("docs/internals/tour.md");
-    let text = fs::read_to_string(&page).unwrap();
-    let mut links = code_links(&text);
-    links.retain(|(label, target)| target.ends_with(".rs") && !target.ends_with(label));
-    assert!(links.len() > 20, "{links:?}");
+    for name in ["tour.md", "tour-comparison.md", "tour-holder.md"] {
+        let page = root().join("docs/internals").join(name);
+        let text = fs::read_to_string(&page).unwrap();
+        let links = code_links(&text);
+        assert!(links.len() > 10, "{links:?}");
 
-    for (item, target) in links {
-        let source = fs::read_to_string(page.with_file_name(target)).unwrap();
-        assert!(defines(&source, item), "{target} does not define {item}");
+        for (item, target) in links {
+            let source = fs::read_to_string(page.with_file_name(target)).expect(target);
+            let is_file_name = target.ends_with(&format!("/{item}"));
+            assert!(is_file_name || defines(&source, item), "{target} does not define {item}");
+        }
     }
 }
 
