@@ -73,8 +73,14 @@ class NoAnswer(Error):
 class LeaseLost(Error):
     """A lease or one of its entries is not valid, so another process may hold the entry.
 
-    `code` is `name_lost` if a name was unregistered, taken over or lost in a conflict, and
-    `member_lost` if a membership was removed.
+    `code` says why:
+
+    - `name_lost`: a name was unregistered, taken over, or lost in a conflict.
+    - `member_lost`: a membership was removed.
+    - `lease_expired`: no keep-alive has succeeded in time, or a server says that the lease is over.
+    - `lease_closed`, `client_closed`: this process has closed the lease or its client.
+    - `lease_foreign`: the lease belongs to the process that this one was forked from.
+    - Any other code is that of a server that has permanently rejected a keep-alive.
     """
 
 

@@ -11,8 +11,7 @@
 //! The header of a guarantee says what it demands, shows a history that violates it, and explains
 //! why the check cannot accuse a correct system. All times are nanoseconds since the run began.
 //!
-//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Give it an
-//! `id`, and register it below. Then say in `report/diagnosis.rs` what a violation means.
+//! To add a guarantee, follow the recipe in `docs/internals/architecture.md`.
 
 #[cfg(test)]
 mod entry_edits;
