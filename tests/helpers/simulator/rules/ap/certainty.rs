@@ -18,18 +18,18 @@ const STUCK_AFTER_MS: u64 = 3_000;
 /// It therefore keeps two bounds, which are equal while the peers confirm all pushes.
 #[derive(Default)]
 pub struct Certainty {
-    /// The situation if no peer is stuck. The node must not be sure any sooner.
-    best_case: Situation,
-    /// The situation if every peer with an overdue confirmation is stuck. The node must not be
+    /// The certainty if no peer is stuck. The node must not be sure any sooner.
+    best_case: Bound,
+    /// The certainty if every peer with an overdue confirmation is stuck. The node must not be
     /// unsure any longer.
-    worst_case: Situation,
+    worst_case: Bound,
     /// The time of the first push to each peer since it last confirmed all operations.
     unconfirmed_since_ms: BTreeMap<NodeId, u64>,
 }
 
-/// The situation at the end of the last step.
+/// One bound of the certainty, as of the last step.
 #[derive(Default)]
-struct Situation {
+struct Bound {
     stepped_ms: u64,
     has_majority: bool,
     serves_clients: bool,
@@ -106,7 +106,7 @@ impl Certainty {
     }
 }
 
-impl Situation {
+impl Bound {
     fn update(&mut self, at: &Context, step: &StepInsight, has_majority: bool) {
         let now_ms = at.node.now_ms;
         let was_paused = now_ms >= self.stepped_ms + PAUSE_MS;
