@@ -68,8 +68,10 @@ class Client(Session):
         """
         if mode not in ("cp", "ap"):
             raise ValueError(f"mode must be 'cp' or 'ap', not {mode!r}")
+        if timeout <= 0:
+            raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-        if not urls:
+        if not any(urls):
             raise ValueError("a client needs at least one endpoint")
         headers = header_source(credential, credential_file, cluster_id)
 
