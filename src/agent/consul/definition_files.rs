@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use quorate_client::AccessToken;
@@ -398,7 +399,12 @@ fn resembles_definition(key: &str, value: &Value) -> bool {
 }
 
 fn unreadable(error: &std::io::Error) -> String {
-    format!("cannot be read: {error}; make it readable for the agent's user")
+    let advice = match error.kind() {
+        ErrorKind::InvalidData => "save it as UTF-8",
+        ErrorKind::NotFound => "check the path, and the target of any link in it",
+        _ => "make it readable for the agent's user",
+    };
+    format!("cannot be read: {error}; {advice}")
 }
 
 /// Returns the id of a definition that may be invalid, or an empty string if it has none.
@@ -495,6 +501,17 @@ mod tests {
 
             assert!(files.file_with_invalid_check("web").is_some(), "{key}");
             assert!(files.file_with_invalid_check("db").is_none(), "{key}");
+        }
+    }
+
+    #[test]
+    fn the_advice_for_an_unreadable_file_fits_the_error() {
+        for (kind, advice) in [
+            (ErrorKind::InvalidData, "UTF-8"),
+            (ErrorKind::NotFound, "check the path"),
+            (ErrorKind::PermissionDenied, "make it readable"),
+        ] {
+            assert!(unreadable(&kind.into()).contains(advice), "{kind:?}");
         }
     }
 
