@@ -1,7 +1,7 @@
 //! A server keeps its limits on clients, and shares them fairly (protocol M5). It responds by the
 //! deadline of each request, and releases everything that a client has held.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::ensure;
@@ -30,6 +30,9 @@ pub struct ClientLimits(BTreeMap<NodeId, ServerClients>);
 #[derive(Default)]
 struct ServerClients {
     connections: BTreeMap<usize, ClientConnection>,
+    /// The connections that end for a reason of their own, and so need not have been evicted. A
+    /// client may have left before a paused server reads its request.
+    ending: BTreeSet<usize>,
     /// Since when the server has exceeded one of its limits.
     exceeded_since_ms: Option<u64>,
     has_changed: bool,
@@ -44,8 +47,6 @@ struct ClientConnection {
     has_stream: bool,
     /// True once the connection has carried a message that may have made its buffers grow.
     has_grown: bool,
-    /// True if the connection ends for a reason of its own, and so need not have been evicted.
-    is_ending: bool,
 }
 
 /// What each tenant holds of one limited resource.
@@ -89,6 +90,7 @@ impl Rule for ClientLimits {
                 let clients = self.of(*server);
                 clients.check_eviction(world, *server, *connection)?;
                 clients.connections.remove(connection);
+                clients.ending.remove(connection);
             }
             _ => {}
         }
@@ -152,7 +154,6 @@ impl ClientLimits {
             request: Some(request),
             has_stream: false,
             has_grown,
-            is_ending: false,
         };
         connections.insert(id, connection);
     }
@@ -178,7 +179,7 @@ impl ClientLimits {
 
 impl ServerClients {
     fn note_ending(&mut self, connection: usize) {
-        self.connections.entry(connection).and_modify(|it| it.is_ending = true);
+        self.ending.insert(connection);
     }
 
     fn shares(&self, holds: impl Fn(&ClientConnection) -> bool) -> Shares<'_> {
@@ -261,11 +262,15 @@ impl ServerClients {
 
     /// Checks that a stream which a server closes on its own belongs to a large tenant.
     fn check_eviction(&self, world: &World, id: NodeId, connection: usize) -> anyhow::Result<()> {
-        let Some(ClientConnection { tenant, has_stream: true, is_ending: false, .. }) =
+        let Some(ClientConnection { tenant, has_stream: true, .. }) =
             self.connections.get(&connection)
         else {
             return Ok(());
         };
+        if self.ending.contains(&connection) {
+            return Ok(());
+        }
+
         let Some(config) = limited_config(world, id) else { return Ok(()) };
         let streams = self.stream_shares();
         let connections = self.shares(|_| true);
