@@ -154,9 +154,9 @@ impl Monitor {
             }
 
             Event::Unsure => warn!(
-                "this server is unsure in ap: it reaches at most half of the voters, or was \
-                 paused. Its responses may be missing live entries, and http_sd returns 503; see \
-                 which servers it reaches: quorate cluster"
+                "this server is unsure in ap: it was paused, or its heartbeats or writes reach at \
+                 most half of the voters. Its responses may be missing live entries, and http_sd \
+                 returns 503; see which servers it reaches: quorate cluster"
             ),
             Event::Sure { seconds } => info!(seconds, "this server is sure in ap again"),
 
