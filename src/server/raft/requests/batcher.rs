@@ -167,10 +167,7 @@ impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Respo
             // This request has already waited for one batch.
             Some(first) => first,
             None => {
-                let mut first = self.calls.recv().await?;
-                while first.is_cancelled() {
-                    first = self.calls.recv().await?;
-                }
+                let first = self.next_call().await?;
                 self.wait_for_more().await;
                 first
             }
@@ -184,6 +181,17 @@ impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Respo
             timer.end_batch(batch.len(), now_ms);
         }
         Some(batch)
+    }
+
+    /// Waits for a request whose caller still wants the response. A cancelled request is dropped
+    /// before the next wait, because it may hold space in the backlog that other requests need.
+    async fn next_call(&mut self) -> Option<Call<Request, Response>> {
+        loop {
+            let call = self.calls.recv().await?;
+            if !call.is_cancelled() {
+                return Some(call);
+            }
+        }
     }
 
     /// Returns a batch of `first` and the queued requests that fit behind it.
@@ -250,6 +258,9 @@ fn deliver<Response>(callers: Vec<oneshot::Sender<Response>>, responses: Vec<Res
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+    use std::sync::Arc;
+
+    use futures_util::FutureExt;
 
     use super::*;
 
@@ -280,6 +291,18 @@ mod tests {
             batches.push(batch.into_iter().map(|call| call.request).collect::<Vec<_>>());
         }
         assert_eq!(batches, [vec![1, 2, 1], vec![3, 1]]);
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_request_is_dropped_even_if_no_other_one_follows() {
+        let batcher = Batcher::new(BatchLimits::unlimited(), async |_: Vec<Arc<()>>| vec![()]);
+        let request = Arc::new(());
+        assert_eq!(batcher.call(request.clone()).now_or_never(), None);
+
+        while batcher.queued() > 0 {
+            yield_now().await;
+        }
+        assert_eq!(Arc::strong_count(&request), 1);
     }
 
     #[tokio::test]
