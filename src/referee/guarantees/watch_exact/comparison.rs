@@ -4,6 +4,20 @@
 //! asks whether the state is right for its revision, whether each event is possible, and whether
 //! any change is missing. A *slot* is a name, or a group with one member, and so has at most one
 //! grant at a time.
+//!
+//! A change is missing only if it certainly lies within the segment. The difficulty is that a
+//! segment is bounded by revisions, whereas for most requests the history has only times:
+//!
+//! - The segment begins after the revision of its state. It ends at its `position`, the revision up
+//!   to which the server claims to have sent everything.
+//! - A grant's revision is its fencing token. For a deletion, [`super::revisions`] derives a range
+//!   of revisions from the grants that were made before and after it.
+//! - The last changes of a run have no later grant to bound them. But if the watcher's stream was
+//!   silent at the end, everything from before that silence (`idle_from`) must have arrived.
+//!
+//! For example, a deletion was sent after grant 7 and acknowledged before grant 12 was requested,
+//! so its revision is 8 to 11. A segment from state 5 to position 11 must contain it. A segment
+//! that ends at position 10 need not, and one whose state has revision 9 may already include it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -272,6 +286,9 @@ impl<'t> Comparison<'t, '_> {
         for deletion in truth.deletions.iter().filter(|end| segment.watcher.wants(end.key)) {
             let acked = deletion.acked.unwrap_or(u64::MAX);
             let revisions = truth.bounds.possible(deletion.span.from, deletion.acked);
+
+            // The state may already include the deletion, unless the deletion's revision must be
+            // higher, or the deletion was sent only after the state had arrived.
             let may_precede_state = *revisions.start() <= segment.state.revision
                 && deletion.span.from < segment.state.at;
             if may_precede_state || !self.covers(acked) {
@@ -348,7 +365,8 @@ impl<'t> Comparison<'t, '_> {
         }
     }
 
-    /// Returns whether the segment has to include everything that had happened by that time.
+    /// Returns whether the segment has to include everything that had happened by that time:
+    /// even the highest revision of that time is within it, or the final silence began later.
     fn covers(&self, time: u64) -> bool {
         self.truth.bounds.highest_by(time) <= self.segment.position
             || self.segment.idle_from.is_some_and(|idle_from| time <= idle_from)
