@@ -60,7 +60,7 @@ pub use crate::model::event::{
 };
 pub use crate::model::ident::{
     CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member,
-    Meta, Mode, Name, NodeId, Owner, RecordId, portable_json,
+    Meta, Mode, Name, NodeId, Owner, RecordId, SERVERS_MAX, portable_json,
 };
 pub use crate::model::lease::{
     KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN,

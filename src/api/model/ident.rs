@@ -29,6 +29,9 @@ use super::committed;
 /// A node id. It is never 0, and is never reused within a cluster.
 pub type NodeId = u64;
 
+/// The number of servers in the largest supported cluster, including learners.
+pub const SERVERS_MAX: u16 = 15;
+
 /// Maximum length of a name, group, owner or member, in bytes of UTF-8.
 pub const IDENT_LEN_MAX: usize = 512;
 /// Maximum length of an entry's metadata, in bytes of JSON as sent.

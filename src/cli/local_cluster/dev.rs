@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use quorate_api::{Mode, NodeId};
+use quorate_api::{Mode, NodeId, SERVERS_MAX};
 use quorate_client::{Call, CallOptions, ServerClient};
 use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -44,12 +44,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The offset from a node's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
-const NODES_MAX: u16 = 15;
 
 #[derive(Args)]
 pub(crate) struct DevArgs {
     /// The number of servers; if it is higher than last time, the new servers join the cluster
-    #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=NODES_MAX.into()))]
+    #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=SERVERS_MAX.into()))]
     nodes: u16,
     /// The first server's HTTP port; the other servers use the following ports. Peer ports are 100
     /// higher, and the port below this one is for commands such as `quorate kill`
@@ -133,7 +132,7 @@ fn choose_nodes(args: &DevArgs) -> anyhow::Result<Vec<u16>> {
     let wanted = usize::from(args.nodes);
     if ids.len() < wanted
         && let Some(&highest) = candidates.last()
-        && highest < NODES_MAX
+        && highest < SERVERS_MAX
     {
         println!("to add a new server: quorate dev --nodes {}", highest + 1);
     }
@@ -359,7 +358,7 @@ impl Program for LocalNode {
 /// Reads the identities of the nodes that joined the cluster in earlier runs.
 fn known_nodes(cluster_directory: &Path) -> BTreeMap<u16, StoredIdentity> {
     let mut known = BTreeMap::new();
-    for id in 1..=NODES_MAX {
+    for id in 1..=SERVERS_MAX {
         if let Ok(node) = identity::read(&node_directory(cluster_directory, id))
             && !node.cluster.is_empty()
         {

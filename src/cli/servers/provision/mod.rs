@@ -20,6 +20,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use quorate_api::SERVERS_MAX;
 use quorate_server::{Rights, create_credential, node_name};
 
 use self::authority::Authority;
@@ -32,8 +33,6 @@ use crate::cli::connect::{UsageError, read};
 const SERVERS: &str = "servers";
 /// The directory for the Secret of `deploy/kubernetes`.
 const PODS: &str = "pods";
-/// The size of the largest cluster.
-const SERVERS_MAX: usize = 15;
 /// The size of the smallest cluster that survives the failure of a server.
 const TOLERANT_SERVERS_MIN: usize = 3;
 
@@ -228,7 +227,7 @@ fn merge_servers(
         servers.push(machine.clone());
     }
 
-    if servers.len() > SERVERS_MAX {
+    if servers.len() > SERVERS_MAX.into() {
         return Err(UsageError(format!(
             "a cluster has at most {SERVERS_MAX} servers: name fewer machines, or delete the lines \
              of removed ones in {}",

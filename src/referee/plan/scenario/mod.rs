@@ -22,7 +22,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use quorate_api::NodeId;
+use quorate_api::{NodeId, SERVERS_MAX};
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -30,7 +30,6 @@ use super::fault_plan::FaultPlan;
 use crate::shared::deployment::{
     DEFAULT_TTL_MS, Deployment, ROUND_TRIP_MS_MAX, Region, Regions, TTL_MS,
 };
-use crate::shared::faults::schedule::SERVERS_MAX;
 use crate::shared::toml_file::{self, Mistake};
 
 /// The name and the file of each built-in scenario.
@@ -122,7 +121,7 @@ impl ScenarioFile {
             }
         };
 
-        if !(1..=SERVERS_MAX).contains(&count) {
+        if !(1..=SERVERS_MAX.into()).contains(&count) {
             return Err((span, format!("a cluster has 1 to {SERVERS_MAX} servers, not {count}")));
         }
         Ok(count)

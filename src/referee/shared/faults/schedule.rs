@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_api::NodeId;
+use quorate_api::{NodeId, SERVERS_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::actions::{Delay, DropResponses, FaultAction, Lose, Skew, SlowDisk};
@@ -21,8 +21,6 @@ pub const FORMAT: u32 = 3;
 
 /// Maximum length of a run.
 pub const LENGTH_MS_MAX: u64 = 600_000;
-/// Maximum size of a cluster.
-pub const SERVERS_MAX: NodeId = 15;
 const PERCENT_MAX: u8 = 100;
 const DELAY_MS_MAX: u32 = 10_000;
 /// Maximum offset of a clock in either direction: a day.
@@ -68,7 +66,7 @@ impl Schedule {
     fn check(&self) -> Result<(), ScheduleError> {
         let count = self.nodes.len() as NodeId;
         let expected_nodes: Vec<NodeId> = (1..=count).collect();
-        if !(1..=SERVERS_MAX).contains(&count) || self.nodes != expected_nodes {
+        if !(1..=SERVERS_MAX.into()).contains(&count) || self.nodes != expected_nodes {
             return Err(ScheduleError::InvalidNodes);
         }
         if !(1..=LENGTH_MS_MAX).contains(&self.length_ms) {
