@@ -132,7 +132,7 @@ impl From<io::Error> for AcceptError {
 
 impl<'a> IncomingHandshake<'a> {
     /// Performs the TLS handshake, and reads the hello. Returns `None` after responding to an HTTP
-    /// client, or to a node that lacks the TLS that this node requires.
+    /// client, or to a node that uses TLS while this one does not, or the other way round.
     async fn read_hello(shared: &'a Shared, stream: IncomingStream) -> io::Result<Option<Self>> {
         let from = stream.from;
         let Some(mut stream) = accept_tls(shared, stream).await? else { return Ok(None) };
@@ -440,14 +440,16 @@ async fn reject_without_tls(
 }
 
 /// Closes a connection whose first bytes, `received`, are not a handshake. An HTTP client gets a
-/// response that names the right port. For anybody else, `error` is returned.
+/// response that names the right port. So does a TLS client, which learns from the plain text that
+/// this node does not use TLS. For anybody else, `error` is returned.
 async fn close_non_peer(
     error: io::Error,
     received: &[u8],
     mut reader: ReadHalf,
     mut writer: WriteHalf,
 ) -> io::Result<()> {
-    if !HTTP_METHODS.iter().any(|method| received.starts_with(method)) {
+    let is_http = HTTP_METHODS.iter().any(|method| received.starts_with(method));
+    if !is_http && !received.starts_with(&TLS_HANDSHAKE) {
         return Err(error);
     }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use quorate_api::NodeId;
-use tokio_rustls::rustls::Error::AlertReceived;
+use tokio_rustls::rustls::Error::{AlertReceived, InvalidMessage};
 
 use super::common::{PeerStream, check_certificate, choose_version, send_message};
 use super::hello::{Hello, HelloReply};
@@ -161,12 +161,10 @@ async fn dial_tls(
         Ok((certificate, reader, writer)) => {
             Ok(PeerStream { certificate: Some(certificate), reader, writer })
         }
-        // A node without TLS takes the TLS handshake for a malformed frame, and disconnects.
-        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            let reason = format!(
-                "{label} did not complete the TLS handshake: unless it has just stopped, start all \
-                 servers with --peer-cert, or none"
-            );
+        // A node without TLS responds in plain text.
+        Err(e) if matches!(tls_error(&e), Some(InvalidMessage(_))) => {
+            let reason =
+                format!("{label} does not use TLS: start all servers with --peer-cert, or none");
             Err(reject_dialled_peer(shared, to, reason))
         }
         Err(e) => Err(record_failure(shared, to, label, e)),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use test_support::certificates::Authority;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::cluster_key::ClusterKeys;
@@ -236,6 +236,25 @@ async fn a_node_without_a_certificate_from_the_ca_is_rejected_and_both_sides_rep
     let plain = bind(identity(2, 200), None).await;
     assert!(rejection(&one, &plain).await.contains("--peer-cert"));
     assert!(rejection_at(&plain).await.contains("--peer-cert"));
+}
+
+/// A new node closes its connections when it has found its cluster, even during a handshake.
+#[tokio::test]
+async fn a_peer_that_disconnects_during_the_tls_handshake_is_unreachable_and_not_rejected() {
+    let one = Cluster::new().node(1, 100).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+
+    // The stream stays open for reading, because unread bytes would turn its end into a reset.
+    let disconnect = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.shutdown().await.unwrap();
+        stream
+    };
+    let (dialled, _stream) = tokio::join!(one.dial(2, &address, Purpose::Forward), disconnect);
+
+    let error = dialled.err().unwrap();
+    assert!(matches!(error, DialError::Unreachable(_)), "{error}");
 }
 
 #[tokio::test]
