@@ -73,7 +73,7 @@ pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> 
 
     cluster.wait_for_snapshots().await?;
     if cluster.kind == Kind::Etcd {
-        // Large transactions grow a buffer that etcd 3.4 then copies for every request.
+        // Large transactions grow a buffer that some versions of etcd then copy for every request.
         cluster.restart_all().await?;
     }
     Ok(())

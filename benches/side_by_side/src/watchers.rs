@@ -16,7 +16,7 @@ use super::report::{Metric, Value, short};
 use super::systems::{Cluster, Kind};
 
 pub const WATCHERS: u64 = 1_000;
-/// Every system has to sustain this rate. etcd reaches about 30 on two cores.
+/// Every system has to sustain this rate. It costs etcd about half of a core.
 pub const WRITES_PER_SECOND: u32 = 20;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// An event that has not arrived this long after the last write counts as lost.
