@@ -340,14 +340,13 @@ impl<'a> IncomingHandshake<'a> {
 
     /// Records why the peer is not admitted, and sends the reason to the peer.
     async fn fail(&mut self, error: AcceptError) -> io::Result<()> {
-        let peer = self.hello.from.node;
         let reply = match error {
             AcceptError::Rejected(reason) => {
-                self.shared.rejections.add_by_me(peer, &reason);
+                self.record_rejection(&reason);
                 HelloReply::Rejected { reason, removed: false }
             }
             AcceptError::Removed(reason) => {
-                self.shared.rejections.add_by_me(peer, &reason);
+                self.record_rejection(&reason);
                 HelloReply::Rejected { reason, removed: true }
             }
             // The member itself may be healthy, so this rejection is not recorded under its id.
@@ -358,6 +357,23 @@ impl<'a> IncomingHandshake<'a> {
             AcceptError::Io(error) => return Err(error),
         };
         send_message(&mut self.stream.writer, &reply).await
+    }
+
+    /// Records a rejection under the peer's id, unless that is this node's own id. It says nothing
+    /// about this node's health then, and no later handshake would clear it.
+    fn record_rejection(&self, reason: &str) {
+        let peer = &self.hello.from;
+        let own = &self.shared.identity;
+
+        // A node dials itself if it has the address of a former member that its log still lists.
+        // The dialling side records that.
+        let is_this_process = peer.incarnation == own.incarnation;
+
+        if peer.node != own.node {
+            self.shared.rejections.add_by_me(peer.node, reason);
+        } else if !is_this_process {
+            self.shared.rejected_connections.add(self.from, reason);
+        }
     }
 }
 

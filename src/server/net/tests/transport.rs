@@ -107,6 +107,24 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
     assert!(!two.rejections().borrow().by_me.is_empty());
 }
 
+/// No later handshake could clear such a rejection, so the node would keep reporting that it is
+/// unhealthy.
+#[tokio::test]
+async fn a_node_records_no_rejection_under_its_own_id() {
+    let two = transport(identity(2)).await;
+    let at = two.local_addr().to_string();
+
+    // Node 2 has replaced node 1 at the same address, and has not applied the removal yet.
+    assert!(two.dial(1, &at, Purpose::Forward).await.is_err());
+    assert_eq!(two.rejections().borrow().of(2), None);
+    assert_eq!(two.rejected().connections, 0);
+
+    let twin = transport(NodeIdentity { incarnation: 201, ..identity(2) }).await;
+    assert!(twin.dial(2, &at, Purpose::Forward).await.is_err());
+    assert_eq!(two.rejections().borrow().of(2), None);
+    assert!(two.rejected().last.unwrap().contains("ids have to be unique"));
+}
+
 #[tokio::test]
 async fn a_connection_has_the_highest_common_version_or_the_older_node_is_named() {
     let one = transport(identity(1)).await;
