@@ -48,8 +48,11 @@ impl FromStr for Machine {
         let is_host_name = DnsName::try_from(host).is_ok() && !host.ends_with('.');
         match host.parse::<IpAddr>() {
             Ok(ip) if !ip.is_unspecified() => Ok(Self { name, host: ip.to_string() }),
+            Ok(_) => Err(format!("nobody can dial {host}: give the machine's own address")),
             Err(_) if is_host_name => Ok(Self { name, host: host.to_ascii_lowercase() }),
-            _ => Err("expected an IP address or host name, without a port or brackets".to_owned()),
+            Err(_) => {
+                Err("expected a valid IP address or host name, without a port or brackets".into())
+            }
         }
     }
 }

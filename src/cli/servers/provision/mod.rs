@@ -302,7 +302,12 @@ fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
         println!("To renew a certificate, install only node.crt and node.key in /etc/quorate.");
         println!(
             "A new server needs the current credentials and cluster key. If you have changed them \
-             on the servers, copy them to {dir}, and repeat this command."
+             on the servers, copy them into the directory {dir}, and repeat this command."
+        );
+        println!(
+            "To add a server, copy its directory to it, and run the script `install` there as \
+             root. Then, in /etc/quorate.env on the older machines, add it to QUORATE_SEEDS, set \
+             QUORATE_CLUSTER_ID, and delete any QUORATE_BOOTSTRAP_EXPECT."
         );
         return;
     }

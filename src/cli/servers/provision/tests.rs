@@ -214,7 +214,7 @@ fn bad_arguments_are_rejected_with_advice() {
         ("@/new credentials=10.0.0.1", "choose another"),
         ("@/new db1=10.0.0.1:7501", "without a port"),
         ("@/new db1=10.0.0.256", "IP address or host name"),
-        ("@/new db1=0.0.0.0", "IP address or host name"),
+        ("@/new db1=0.0.0.0", "the machine's own address"),
         ("@/new db1=a';b", "IP address or host name"),
         ("@/new db1=10.0.0.1 db1=10.0.0.2", "of its own"),
         ("@/new db1=a db2=A", "of its own"),

@@ -161,10 +161,12 @@ async fn dial_tls(
         Ok((certificate, reader, writer)) => {
             Ok(PeerStream { certificate: Some(certificate), reader, writer })
         }
-        // A node without TLS responds in plain text.
+        // A node without TLS responds in plain text, and so does an HTTP port without TLS.
         Err(e) if matches!(tls_error(&e), Some(InvalidMessage(_))) => {
-            let reason =
-                format!("{label} does not use TLS: start all servers with --peer-cert, or none");
+            let reason = format!(
+                "{label} does not use TLS: check that this is its --peer address, and start all \
+                 servers with --peer-cert, or none"
+            );
             Err(reject_dialled_peer(shared, to, reason))
         }
         Err(e) => Err(record_failure(shared, to, label, e)),
