@@ -3,7 +3,7 @@
 //! the default ports, and because the agent probes any address in a health check.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -61,7 +61,13 @@ pub fn dns(bytes: &[u8]) {
     let is_query = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
     if is_query {
         let mut response = [0; 8_192];
-        let len = socket.recv(&mut response).unwrap();
+        // libFuzzer's timer, which detects a missing response, interrupts the call now and then.
+        let len = loop {
+            match socket.recv(&mut response) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                received => break received.unwrap(),
+            }
+        };
         Message::from_vec(&response[..len]).unwrap();
     }
 }
