@@ -175,7 +175,9 @@ impl LeaseExpiry {
         let outage = now - *quorum_seen_at;
         *quorum_seen_at = now;
         if outage >= self.timing.election_max {
-            self.clock.timers(|timers| timers.resume_after_outage(outage, now));
+            // The quorum is checked once per heartbeat interval, so it may be back for that long.
+            let lag = self.timing.heartbeat;
+            self.clock.timers(|timers| timers.resume_after_outage(outage, lag, now));
         }
         true
     }

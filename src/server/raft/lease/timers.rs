@@ -149,20 +149,26 @@ impl LeaseTimers {
         }
     }
 
-    /// Records that an outage of this length has just ended (protocol C16).
+    /// Records that an outage of this length has ended, at most `lag` ago (protocol C16).
     ///
     /// Each lease gets its full TTL, because its holder needs time to reconnect. After another
     /// outage without a keep-alive in between, a lease only keeps the time that it had left, so
     /// that a flapping quorum cannot keep a dead holder's lease alive.
-    pub fn resume_after_outage(&mut self, outage: Duration, now: Instant) {
+    pub fn resume_after_outage(&mut self, outage: Duration, lag: Duration, now: Instant) {
         for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
             let full = now + timer.ttl;
             let resumed =
                 if timer.was_restarted { full.min(timer.deadline + outage) } else { full };
 
-            // A keep-alive may have taken the lock since the caller read `now`.
+            // A keep-alive may have arrived between the end of the outage and this call. It then
+            // entitles the lease to a full TTL after the next outage too.
+            let is_just_renewed = timer.deadline + lag >= full;
+            if !is_just_renewed {
+                timer.was_restarted = true;
+            }
+
+            // A keep-alive may even have taken the lock since the caller read `now`.
             timer.deadline = timer.deadline.max(resumed);
-            timer.was_restarted = true;
         }
     }
 

@@ -379,9 +379,31 @@ fn c5_the_end_of_an_outage_does_not_undo_a_later_renewal() {
     // The thread that has noticed the end of the outage is descheduled before it takes the lock.
     let renewed = outage_ended + Duration::from_secs(2);
     timers.renew(1, renewed);
-    timers.resume_after_outage(Duration::from_secs(1), outage_ended);
+    timers.resume_after_outage(Duration::from_secs(1), Duration::ZERO, outage_ended);
 
     assert_eq!(timers.time_left(1, renewed), Some(ttl));
+}
+
+#[test]
+fn c16_a_keep_alive_counts_although_the_end_of_the_outage_is_noticed_only_after_it() {
+    let ttl = Duration::from_millis(TTL_MS);
+    let outage = 10 * ttl;
+    let lag = ttl / 10;
+    let lease =
+        |number| LeaseFacts { number, ttl_ms: TTL_MS, entries: 0, digest: Default::default() };
+    let began = Instant::now();
+    let mut timers = LeaseTimers::new(1, [lease(1), lease(2)].into_iter(), began);
+
+    // Only lease 1 is renewed when the quorum returns.
+    timers.renew(1, began + outage);
+    let noticed = began + outage + lag;
+    timers.resume_after_outage(outage, lag, noticed);
+
+    let second_outage_ended = noticed + ttl / 2 + outage;
+    timers.resume_after_outage(outage, lag, second_outage_ended);
+
+    assert_eq!(timers.time_left(1, second_outage_ended), Some(ttl));
+    assert_eq!(timers.time_left(2, second_outage_ended), Some(ttl / 2));
 }
 
 #[test]
