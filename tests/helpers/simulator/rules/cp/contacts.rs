@@ -81,7 +81,7 @@ impl LeaderContact {
 }
 
 /// A leader's contact with one follower, in any of its terms. Zero means never.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct FollowerContact {
     pub possible_ms: u64,
     pub certain_ms: u64,

@@ -9,7 +9,6 @@ use quorate_server::internals::raft::forward::ForwardReply;
 use quorate_server::internals::raft::{ForwardRequest, LogCommand};
 use serde_json::Value;
 
-use super::contacts::FOLLOWER_HANG_MS;
 use super::context::{Context, HANG_MS, at_least, at_most};
 use super::incarnation::InnerState;
 use super::transcript::{Forward, ForwardResults, Message, Reply};
@@ -276,10 +275,17 @@ impl Leadership {
 
         let now_ms = context.now_ms();
         let sender = arriving.and_then(|reply| node.followers.get(&reply.call.connection.hello.to));
-        let is_working = arriving.is_some_and(|reply| reply.stall_ms() < FOLLOWER_HANG_MS);
         let heard_ms = context.quorum_value(state, now_ms, |follower| {
             let is_sender = sender.is_some_and(|sender| std::ptr::eq(sender, follower));
-            if is_sender && is_working { now_ms } else { follower.possibly_working_ms }
+            let Some(reply) = arriving.filter(|_| is_sender) else {
+                return follower.possibly_working_ms;
+            };
+
+            // Judge the response as the context will. Otherwise an outage could end here, begin
+            // again at the next tick, and be counted twice.
+            let mut updated = follower.clone();
+            updated.note_response(reply, node.timeout_ms, now_ms);
+            updated.possibly_working_ms
         });
         let lapsed_ms = heard_ms + at_most(2 * context.heartbeat_ms());
         if lapsed_ms < now_ms && node.members_changed_ms < now_ms {
