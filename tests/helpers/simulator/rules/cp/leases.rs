@@ -277,8 +277,9 @@ impl Leadership {
         let sender = arriving.and_then(|reply| node.followers.get(&reply.call.connection.hello.to));
         let heard_ms = context.quorum_value(state, now_ms, |follower| {
             let is_sender = sender.is_some_and(|sender| std::ptr::eq(sender, follower));
-            let Some(reply) = arriving.filter(|_| is_sender) else {
-                return follower.possibly_working_ms;
+            let reply = match arriving {
+                Some(reply) if is_sender => reply,
+                _ => return follower.possibly_working_ms,
             };
 
             // Judge the response as the context will. Otherwise an outage could end here, begin
