@@ -12,7 +12,7 @@
 //! `tokio::io::split` is not enough, because dropping its write half leaves the socket open.
 //! Dropping a [`Writer`] drops the plain write half, so that the peer sees the end of the stream.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
@@ -56,6 +56,20 @@ impl AsyncWrite for Duplex {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.writer()?.poll_write(cx, bytes)
+    }
+
+    /// Passes on all records, where the default would write only the first. After a failed
+    /// handshake, tokio-rustls writes just once, and the alert may be queued behind another record.
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        records: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.writer()?.poll_write_vectored(cx, records)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.writer.as_ref().is_some_and(AsyncWrite::is_write_vectored)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

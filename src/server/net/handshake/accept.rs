@@ -399,12 +399,10 @@ async fn accept_tls(shared: &Shared, stream: IncomingStream) -> io::Result<Optio
             Ok(Some(PeerStream { certificate: Some(certificate), reader, writer }))
         }
         Err(e) => {
-            // A peer that rejects this node's certificate may disconnect before its alert arrives.
-            let reason = match tls_error(&e) {
-                Some(reason) => format!("mutual TLS failed: {reason}"),
-                None => format!("it aborted the TLS handshake: {e}"),
-            };
-            shared.rejected_connections.add(from, &reason);
+            // A mere disconnection is routine, because a node may abandon a dial at any time.
+            if let Some(reason) = tls_error(&e) {
+                shared.rejected_connections.add(from, &format!("mutual TLS failed: {reason}"));
+            }
             Err(e)
         }
     }

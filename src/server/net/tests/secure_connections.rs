@@ -224,7 +224,7 @@ async fn a_node_without_a_certificate_from_the_ca_is_rejected_and_both_sides_rep
     let two = cluster.node(2, 200).await;
     let foreign = other.node(1, 100).await;
     assert!(rejection(&foreign, &two).await.contains("certificates"));
-    assert!(rejection_at(&two).await.contains("TLS"));
+    assert!(rejection_at(&two).await.contains("mutual TLS failed: received fatal alert"));
 
     // A node with TLS and a node without TLS reject each other.
     let two = cluster.node(2, 200).await;
@@ -255,6 +255,21 @@ async fn a_peer_that_disconnects_during_the_tls_handshake_is_unreachable_and_not
 
     let error = dialled.err().unwrap();
     assert!(matches!(error, DialError::Unreachable(_)), "{error}");
+}
+
+/// A new node also abandons its own dials when it has found its cluster.
+#[tokio::test]
+async fn a_dial_that_is_abandoned_during_the_tls_handshake_is_not_reported_as_rejected() {
+    let two = Cluster::new().node(2, 200).await;
+    let mut stream = TcpStream::connect(two.local_addr()).await.unwrap();
+
+    let start_of_handshake = b"\x16\x03\x01\x02\x00\x01";
+    stream.write_all(start_of_handshake).await.unwrap();
+    stream.shutdown().await.unwrap();
+    timeout(SOON, stream.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+
+    // The node does not yield between closing the connection and recording a rejection.
+    assert_eq!(two.rejected().last, None);
 }
 
 #[tokio::test]
