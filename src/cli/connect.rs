@@ -7,6 +7,7 @@
 //! the request, so that a typo is reported even if no server is running, and again once the mode is
 //! known.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use quorate_api::{Code, FailureReason, Mode};
 use quorate_client::{Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
 use quorate_server::{STDERR, number};
 use tokio::time::sleep;
+use tokio_rustls::rustls;
 
 use super::Exit;
 use super::local_cluster::control::{dev_urls, first_url};
@@ -416,6 +418,10 @@ fn list_causes(causes: &Causes, advice: Option<&str>) -> String {
 /// Returns advice for the user, or `None` if there is nothing to add to the cause.
 fn advice<'a>(cause: &Cause, no_majority_advice: &'a str) -> Option<&'a str> {
     let advice = match cause {
+        Cause::Unreachable(error) if is_invalid_certificate(error) => {
+            "check that --tls-roots has the server's CA, and that the server's certificate is \
+             current and has the host of this URL"
+        }
         Cause::Unreachable(_) => "check --endpoints, and that a server is running there",
         Cause::TimedOut => "try a longer --timeout-ms",
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => no_majority_advice,
@@ -437,4 +443,10 @@ fn advice<'a>(cause: &Cause, no_majority_advice: &'a str) -> Option<&'a str> {
         _ => return None,
     };
     Some(advice)
+}
+
+/// Returns whether a connection has failed because this program rejected the server's certificate.
+fn is_invalid_certificate(error: &io::Error) -> bool {
+    let Some(inner) = error.get_ref() else { return false };
+    matches!(inner.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
 }

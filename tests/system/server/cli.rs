@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
-use test_support::until;
+use test_support::{temporary, until};
+
+use super::security::SingleNode;
 
 pub fn run(port: u16, args: &[&str]) -> Output {
     let mut command = Command::new(quorate_path());
@@ -210,6 +212,22 @@ fn errors_say_what_the_user_can_do() {
         (&["compare", "--seconds-per-system", "6"], 64, "expected a whole number from 8 to 600"),
     ] {
         expect(http, args, code, text);
+    }
+}
+
+#[test]
+fn a_certificate_of_another_ca_leads_to_advice_on_the_roots() {
+    let dir = temporary();
+    let files = Authority::new().issue(dir.path(), "server", "127.0.0.1");
+    let node =
+        SingleNode::start(temporary(), &["--tls-cert", &files.cert, "--tls-key", &files.key]);
+    let url = format!("https://127.0.0.1:{}", node.port);
+    let other_ca = Authority::new().file(dir.path(), "other-ca");
+    let roots = other_ca.to_str().unwrap();
+
+    for command in ["names", "cluster"] {
+        let args = [command, "--endpoints", &url, "--tls-roots", roots];
+        expect(node.port, &args, 3, "check that --tls-roots has the server's CA");
     }
 }
 
