@@ -77,6 +77,8 @@ pub enum InjectedBug {
     WallClockLeases,
     /// `cp` gives the same fencing token to all grants, and never checks fencing tokens.
     NoFencing,
+    /// `cp` ignores the epochs of writes, so that an abandoned attempt can undo a later write.
+    IgnoreEpochs,
     /// `cp` lists a member twice.
     DuplicateMember,
     /// A `cp` leader responds to keep-alives without confirming its leadership with a majority.

@@ -20,7 +20,7 @@
 //! assert_eq!(body, br#"{"owner":"alice","meta":{}}"#);
 //!
 //! let action = Action::register(name, owner, Meta::empty(), None);
-//! // Without a lease, a retry could register a name that its owner has since released.
+//! // An abandoned attempt could register the name after its owner has released it.
 //! assert!(!action.retry_is_safe());
 //! # Ok::<(), quorate_api::IdentError>(())
 //! ```
@@ -55,6 +55,7 @@ pub use crate::model::call::{
 };
 pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
+pub use crate::model::epoch::{EPOCH_MAX, LeaseEpoch};
 pub use crate::model::event::{
     Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
@@ -131,8 +132,8 @@ pub mod event {
 /// Response headers.
 pub mod header {
     pub use crate::wire::header::{
-        ACKS, CLUSTER_ID, HEARTBEATS, MODE, NODE, PEERS, RESERVED, REVISION, STALENESS_MS, SURE,
-        parse_share,
+        ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, INCARNATION, MODE, NODE, PEERS, RESERVED, REVISION,
+        STALENESS_MS, SURE, parse_share,
     };
 }
 

@@ -327,6 +327,7 @@ impl PeerContacts {
             staleness_ms: Some(staleness_ms),
             acks: None,
             is_reserved: None,
+            incarnation: None,
         }
     }
 

@@ -96,10 +96,9 @@ pub enum Message {
     /// The response to a pull that needs a state transfer.
     State(StatePage),
 
-    /// A stand-in for a message that a future release adds, with which tests exercise upgrades. It
-    /// begins each connection of the next protocol version, which only test builds have.
-    #[serde(deserialize_with = "only_in_test_builds")]
-    GreetingOfNextVersion,
+    /// A placeholder that keeps the positions of the later variants. It is never sent.
+    #[serde(deserialize_with = "reject")]
+    Unused,
 
     /// Asks an arbiter, the node that decides who may grant a name, to reserve some names. Also
     /// withdraws the claims that are no longer needed (protocol A16).
@@ -124,10 +123,9 @@ pub struct Claim {
     pub name: Name,
 }
 
-/// Rejects a message of the next version, as a release that predates the message would.
-fn only_in_test_builds<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> {
-    let is_test_build = cfg!(any(test, feature = "injected-bugs"));
-    if is_test_build { Ok(()) } else { Err(de::Error::custom("this release has no next version")) }
+/// Rejects a message that no release sends.
+fn reject<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> {
+    Err(de::Error::custom("this message is not in use"))
 }
 
 /// Identifies a node's side of a network partition: the set of nodes that it can reach. While the
@@ -227,7 +225,7 @@ impl Message {
             | Message::Pull { .. }
             | Message::Operations(_)
             | Message::State(_)
-            | Message::GreetingOfNextVersion => Channel::Sync,
+            | Message::Unused => Channel::Sync,
         }
     }
 

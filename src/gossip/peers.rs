@@ -140,9 +140,7 @@ impl PeerHandler<'_> {
                 }
             }
 
-            Message::GreetingOfNextVersion => {
-                tracing::debug!(peer = from, "received a message of the next version");
-            }
+            Message::Unused => {}
         }
     }
 

@@ -73,7 +73,7 @@ pub fn is_valid(message: &Message, me: Incarnation, own_number: u64) -> bool {
         Message::Reserved { granted, deferred, removed } => {
             granted.len() + deferred.len() <= CLAIMS_MAX && recipient.accepts_vector(removed)
         }
-        Message::GreetingOfNextVersion
+        Message::Unused
         | Message::Ping(_)
         | Message::Pong { .. }
         | Message::AskApplied { .. }

@@ -127,11 +127,12 @@ pub mod internals {
     pub mod raft {
         pub use crate::cluster::ClusterMember;
         pub use crate::limits::BACKLOG_BYTES_MAX;
-        pub use crate::net::identity::PROTOCOL_VERSION;
+        pub use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
         pub use crate::raft::election::contacts::Contacts;
         pub use crate::raft::election::driver::campaign;
+        pub use crate::raft::formats::v3::types::Freeze;
         pub use crate::raft::gauges::RaftGauges;
-        pub use crate::raft::log_command::LogCommand;
+        pub use crate::raft::log_command::{LogCommand, Write};
         pub use crate::raft::node::{RaftInsight, openraft_config};
         pub use crate::raft::proposal::Proposal;
         pub use crate::raft::replication::message::{
@@ -167,6 +168,3 @@ pub mod internals {
         }
     }
 }
-
-/// True in test builds, which can inject bugs and support a made-up next protocol version.
-const IS_TEST_BUILD: bool = cfg!(any(test, feature = "injected-bugs"));

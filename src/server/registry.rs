@@ -23,11 +23,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseId, Meta,
-    Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token,
-    WatchMessage, WatchRequest,
+    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseEpoch,
+    LeaseId, Meta, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
+    Token, WatchMessage, WatchRequest,
 };
-use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -214,12 +213,14 @@ pub struct CommandOptions {
     pub reserves: bool,
     /// The credential whose leases the command may use. `None` allows any lease.
     pub by: Option<CredentialName>,
+    /// `cp`: the epoch that orders the command after its client's abandoned attempts (protocol C6).
+    pub epoch: Option<LeaseEpoch>,
 }
 
 impl CommandOptions {
     /// Returns the default options.
     pub fn new(deadline: Instant) -> Self {
-        Self { deadline, forward: true, acks: 1, reserves: true, by: None }
+        Self { deadline, forward: true, acks: 1, reserves: true, by: None, epoch: None }
     }
 }
 
@@ -245,7 +246,7 @@ impl QueryOptions {
 }
 
 /// A command that failed without returning an outcome.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandFailure {
     /// The command was not applied and never will be, so it is safe to retry.
     NotApplied(FailureReason),

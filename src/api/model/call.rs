@@ -5,10 +5,6 @@
 //! current a read must be ([`Consistency`]). It receives either a [`Reply`], whose [`Provenance`]
 //! says how far the result can be trusted, or a [`FailureReason`]. A watch, which is a stream of
 //! changes, has its own options ([`WatchRequest`]).
-//!
-//! Only [`FailureReason`] is [frozen](super#frozen-types). The other types have no binary format.
-
-use serde::{Deserialize, Serialize};
 
 use super::event::Filter;
 use super::ident::{Mode, NodeId};
@@ -77,6 +73,9 @@ pub struct Provenance {
     /// they grant it, had confirmed that it was free. If not, another server may have granted it at
     /// the same time (protocol A16).
     pub is_reserved: Option<bool>,
+    /// `cp`, if a lease was created or renewed: the [incarnation](crate::LeaseEpoch::incarnation)
+    /// for writes under that lease. It is absent before cluster version 4.
+    pub incarnation: Option<u64>,
 }
 
 impl Provenance {
@@ -93,9 +92,7 @@ impl Provenance {
 }
 
 /// The reason why a request produced no result.
-///
-/// The encoding is positional and frozen, because the `cp` leader sends this type to its followers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum FailureReason {
     /// No leader is known, or the leader cannot be reached.

@@ -12,10 +12,7 @@
 //! | register x for Bob | `Takeover` | granted, token 8 |
 //! | unregister x | token 7 | Bob keeps x |
 //!
-//! All types here are [frozen](super#frozen-types), because they are the content of the Raft log.
-//! Their JSON is in `wire/command.rs` and `wire/lease.rs`.
-
-use serde::{Deserialize, Serialize};
+//! The JSON of these types is in `wire/command.rs` and `wire/lease.rs`.
 
 use super::entry::UnixMillis;
 use super::ident::{CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner};
@@ -26,7 +23,7 @@ pub const BATCH_LEN_MAX: usize = 1_000;
 
 /// An action, with the node that received it and the time of receipt. The time is part of the
 /// command because replicas must not read their own clocks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
     /// The change to apply.
     pub action: Action,
@@ -37,7 +34,7 @@ pub struct Command {
 }
 
 /// The change that a command asks for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Action {
     /// Grants a name to an owner if the condition holds. Without a lease, the entry never expires.
@@ -48,8 +45,7 @@ pub enum Action {
     Join { group: Group, member: Member, meta: Meta, lease: Option<LeaseId> },
     /// Deletes the membership with this fencing token, or the current one if no token is given.
     Leave { group: Group, member: Member, token: Option<Token> },
-    /// Creates a lease. Does nothing if the lease exists with the same TTL and credential, which
-    /// makes the command idempotent.
+    /// Creates a lease. Does nothing if the lease exists with the same TTL and credential.
     CreateLease {
         /// If `None`, the registry chooses the id.
         lease: Option<LeaseId>,
@@ -69,7 +65,7 @@ pub enum Action {
 }
 
 /// The condition of a registration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The name is free, or is already held by the same owner with the same lease.
     Free,
@@ -111,20 +107,34 @@ impl Action {
         }
     }
 
+    /// Returns the lease that the action binds an entry to, or revokes.
+    pub fn lease_used(&self) -> Option<&LeaseId> {
+        match self {
+            Action::RevokeLease { lease, .. } => Some(lease),
+            _ => self.lease_bound_to(),
+        }
+    }
+
     /// Returns whether a client may send the action again after an unknown outcome, such as a
-    /// timeout. The first attempt may have been applied, and other commands may have followed it.
+    /// timeout. That requires the first attempt to be harmless at any later time, because it may
+    /// still be on its way when the client has made further writes (protocol C6).
     pub fn retry_is_safe(&self) -> bool {
         match self {
-            // A retried takeover could take the name from somebody who took it over in between.
-            // Without a lease, a retry could register a name that its owner has since released.
-            Action::Register { lease, condition, .. } => {
-                lease.is_some() && *condition == Condition::Free
-            }
-            // Without a fencing token, a retry could delete a later grant.
+            // A fencing token refers to one grant, which never comes back.
             Action::Unregister { token, .. } | Action::Leave { token, .. } => token.is_some(),
-            Action::Join { .. } | Action::RevokeLease { .. } => true,
-            // Without an id, a retry would create a second lease that nobody keeps alive.
-            Action::CreateLease { lease, .. } => lease.is_some(),
+            // A generated id can leave only an empty lease, which expires.
+            Action::CreateLease { lease, .. } => lease.is_none(),
+            Action::Register { .. } | Action::Join { .. } | Action::RevokeLease { .. } => false,
         }
+    }
+
+    /// Returns whether a client may send the action again, if it cancels out its earlier attempts
+    /// under this lease. In `cp`, it does so by raising the lease's [epoch](crate::LeaseEpoch).
+    pub fn retry_is_safe_under(&self, lease: &LeaseId) -> bool {
+        // A retried takeover could take the name from somebody who took it over in between, and
+        // any other condition could fail because of the first attempt.
+        let is_conditional =
+            matches!(self, Action::Register { condition, .. } if *condition != Condition::Free);
+        self.retry_is_safe() || (self.lease_used() == Some(lease) && !is_conditional)
     }
 }

@@ -7,10 +7,7 @@
 //! In `ap`, two nodes that cannot reach each other may grant the same name. When they meet again,
 //! one grant is removed, and a [`ConflictRecord`] lets its owner find out.
 //!
-//! All types here are [frozen](super#frozen-types). The `cp` leader sends entries to its followers
-//! in outcomes, and conflict records are part of the reply to a keep-alive. [`Holder`] and
-//! [`UnixMillis`] are also in the operations of `ap`. A new JSON field belongs in `EntryBody` or
-//! `ConflictBody`.
+//! [`Holder`] and [`UnixMillis`] are [frozen](super#frozen-types).
 
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +24,7 @@ pub enum Holder {
 }
 
 /// One current registration or membership.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The name and its owner, or the group and the member.
     pub holder: Holder,
@@ -61,7 +58,7 @@ impl Entry {
 }
 
 /// `ap`: the record of a grant that lost its name to a concurrent grant.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ConflictRecord {
     /// The record's id, which is the same on all nodes.
     pub id: RecordId,
@@ -78,7 +75,7 @@ pub struct ConflictRecord {
 }
 
 /// One of the two grants of a conflict.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Contender {
     /// The owner to which the name was granted.
     pub owner: Owner,

@@ -14,13 +14,11 @@
 //! All [`Change`]s of one revision form a [`ChangeSet`]. A watcher receives the part of each set
 //! that matches its [`Filter`].
 //!
-//! Only [`EndReason`] is [frozen](super#frozen-types). Each server derives events from its own
-//! state, and neither stores them nor sends them to peers. Their JSON is in `wire/event.rs`.
+//! Each server derives events from its own state, and neither stores them nor sends them to peers.
+//! Their JSON is in `wire/event.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
 use super::ident::{Group, LeaseId, Name};
@@ -65,7 +63,7 @@ pub enum WatchEvent {
 }
 
 /// All changes made at one revision.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
     /// In `cp`, consecutive change sets have consecutive revisions. In `ap`, this is the id of the
     /// operation that caused the changes. Some `ap` changes have no single operation, for example
@@ -109,7 +107,7 @@ impl ChangeSet {
 /// One change to a node's visible state. Both modes use the same changes. `Registered`, `Updated`
 /// and `Joined` set a key to their entry, and `Ended` and `Left` delete it. `previous` is the entry
 /// before the change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Change {
     /// A new grant of a name. It has a `previous` entry after a takeover or handover.
@@ -129,9 +127,7 @@ pub enum Change {
 }
 
 /// The reason why a grant was deleted.
-///
-/// The encoding is positional and frozen, because `cp` snapshots contain this type.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum EndReason {
     /// A client unregistered the name or left the group.
@@ -200,7 +196,7 @@ impl<'a> Subject<'a> {
 pub const FILTER_LEN_MAX: usize = 256;
 
 /// The keys that a watch selects. An empty filter matches everything.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Names that must match exactly.
     pub names: Vec<Name>,

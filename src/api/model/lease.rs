@@ -11,8 +11,7 @@
 //! - Her next reply has the digest of 9 alone, which differs from the digest that she computes.
 //! - She sends a keep-alive with the tokens 7 and 9, and the reply lists 7 as `ended`.
 //!
-//! [`KeepAlive`], [`KeepAliveReply`] and [`TokenDigest`] are [frozen](super#frozen-types).
-//! [`LeaseInfo`] and [`LeaseStatus`] are not. The JSON of all five is in `wire/lease.rs`.
+//! [`TokenDigest`] is [frozen](super#frozen-types). The JSON of these types is in `wire/lease.rs`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,7 +31,7 @@ pub const TTL_MS_MAX: u64 = 86_400_000;
 pub const KEEP_ALIVE_LEN_MAX: usize = 1_000;
 
 /// A summary of a live lease, as used in lists.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
     /// The id that the client or the registry chose.
     pub lease: LeaseId,
@@ -43,7 +42,7 @@ pub struct LeaseInfo {
 }
 
 /// A live lease with its entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseStatus {
     /// The lease's id, TTL and creator.
     pub info: LeaseInfo,
@@ -57,9 +56,7 @@ pub struct LeaseStatus {
 }
 
 /// Leases to keep alive.
-///
-/// The encoding is positional and frozen, because `cp` followers forward this type to the leader.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeepAlive {
     /// The leases to renew. Each succeeds or fails separately.
     pub leases: Vec<LeaseId>,
@@ -84,24 +81,14 @@ impl KeepAlive {
 
 /// The response to a keep-alive. It confirms that the lease is alive, and lets the client check
 /// whether its entries still exist (protocol H1).
-///
-/// The encoding is positional and frozen, because the `cp` leader sends this type to its followers.
-/// Clients receive a [`KeptAliveBody`](crate::KeptAliveBody) instead.
-//
-// To add a field to the JSON, add it to `KeptAliveBody` and `KeepAliveResultBody`. This type can
-// carry the value only with `#[serde(skip)]`, as for `meta_digest`. A skipped field does not travel
-// from the leader to a follower, so in `cp` the server that responds to the client has to fill it
-// in. A value that only the leader knows needs a new variant of `ForwardReply`, and with it a new
-// protocol version.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeepAliveReply {
     /// The time until the lease expires, measured from when the client *sent* the keep-alive.
     pub expires_in_ms: u64,
     /// The digest of the fencing tokens that the lease holds.
     pub digest: TokenDigest,
     /// `ap`: the digest of the revisions of the same grants, which changes with their metadata
-    /// (protocol H11). It is not encoded, because only `cp` sends this type between servers.
-    #[serde(skip)]
+    /// (protocol H11).
     pub meta_digest: Option<TokenDigest>,
     /// The tokens of the request that the lease no longer holds.
     pub ended: Vec<Token>,
@@ -144,6 +131,18 @@ impl TokenDigest {
     /// Toggles all tokens of another digest: adds a disjoint set, or removes a subset.
     pub fn toggle_all(&mut self, other: Self) {
         self.0 ^= other.0;
+    }
+}
+
+impl From<TokenDigest> for u64 {
+    fn from(digest: TokenDigest) -> Self {
+        digest.0
+    }
+}
+
+impl From<u64> for TokenDigest {
+    fn from(bits: u64) -> Self {
+        Self(bits)
     }
 }
 

@@ -8,6 +8,7 @@
 //! - [`command`], [`outcome`]: writes and their results
 //! - [`query`]: reads and their results
 //! - [`lease`]: leases as clients see them
+//! - [`epoch`]: the order of the attempts of writes under a lease
 //! - [`event`]: what a watch reports
 //! - [`message`]: what is sent to owners and members
 //! - [`call`]: consistency levels, watch options, and failure reasons
@@ -15,21 +16,18 @@
 //!
 //! # Frozen types
 //!
-//! Servers store many of these types, or send them to each other, in postcard. That format is
-//! positional: it has no field names, and a variant is only a number. Adding, removing or moving a
-//! field therefore makes old logs unreadable, or breaks a cluster of mixed releases. Such types are
-//! *frozen*, and the header of each file says which of its types are.
+//! No type with fields that may grow, such as an entry or a command, is also a format. Servers
+//! convert those to types of their own for the log, for snapshots and for messages to each other.
+//! The JSON of the HTTP API has its own types too, in `wire`.
 //!
-//! A frozen enum can gain a variant at its end, together with a new protocol version (protocol V1,
-//! protocol V2). `CONTRIBUTING.md` lists the steps.
-//!
-//! The JSON of the HTTP API is a separate format with its own types, in `wire`. A field that only
-//! clients need belongs there. [`lease::KeepAliveReply`] shows how a frozen type can carry it.
+//! Only plain values, such as names and fencing tokens, implement `Serialize`. They appear as they
+//! are in postcard, which is positional, so their encoding is *frozen*.
 
 pub mod call;
 pub mod command;
 pub mod committed;
 pub mod entry;
+pub mod epoch;
 pub mod event;
 pub mod ident;
 pub mod lease;

@@ -5,9 +5,7 @@
 //! retry is `Held`, and Bob's attempt is `Rejected` with `NameTaken`. In `cp`, every replica
 //! computes the same outcome. A request whose result is not known has a `FailureReason` instead.
 //!
-//! All types here are [frozen](super#frozen-types), because the leader sends an outcome to the
-//! follower that forwarded the command. A new JSON field belongs in `EntryBody`, `LeaseBody` or
-//! `ProblemBody`.
+//! [`DeleteOutcome`] is [frozen](super#frozen-types).
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +14,7 @@ use super::ident::{LeaseId, Owner};
 use super::token::Token;
 
 /// The outcome of a command that the registry has executed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Outcome {
     /// A new grant. In `ap`, `hides` is a grant from the other side of a partition, if any.
@@ -35,7 +33,7 @@ pub enum Outcome {
 
 /// `ap` only: a grant from the other side of a partition that the new grant hides. One of the two
 /// loses the name when the partition heals.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HiddenOwner {
     /// The owner on the other side of the partition.
     pub owner: Owner,
@@ -56,19 +54,15 @@ pub enum DeleteOutcome {
 /// The reason why the registry rejected a command. A rejected command changes nothing. In each
 /// variant, `current` is the entry that the command found.
 //
-// A new rejection needs three changes:
-//
-// - A variant at the end of this enum. A follower of an older release cannot decode it.
-// - In `cp`, a new variant of `LogCommand` that applies the new rule, as `StrictBatch` does for
-//   `MemberLeased`. Existing log commands must keep their outcomes, or replicas of different
-//   releases would diverge (protocol V2).
-// - An error code: see `wire/status.rs`.
+// A new rejection needs an error code (see `wire/status.rs`) and, in `cp`, a new cluster version.
+// Existing log commands must keep their outcomes, or replicas of different releases would diverge
+// (protocol V2).
 //
 // A new limit rarely needs a rejection. It is simpler to check the limit before the command is
 // proposed, as for `FailureReason::Full`, although concurrent commands can then exceed it. A limit
 // that depends on a server's settings must be checked before proposing, because replicas with
 // different settings would compute different outcomes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Rejection {
     /// The name is held by another owner, or by the same owner with another lease.
@@ -91,4 +85,6 @@ pub enum Rejection {
     LeaseForeign,
     /// The member is bound to a live lease, and the command tried to join it again without a lease.
     MemberLeased { current: Entry },
+    /// The write has a lower [epoch](crate::LeaseEpoch) than its lease, whose epoch is `epoch`.
+    EpochStale { epoch: u64 },
 }

@@ -12,14 +12,11 @@
 //! The work for one page is bounded, so a page may be short or even empty (see [`truncate_page`]).
 //! Only a `next` of `None` means that the list has ended.
 //!
-//! No type here is [frozen](super#frozen-types), because the server that receives a query executes
-//! it on its own state. The JSON of the results is in `wire/body.rs` and `wire/lease.rs`.
+//! The JSON of the results is in `wire/body.rs` and `wire/lease.rs`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
-
-use serde::{Deserialize, Serialize};
 
 use super::entry::Entry;
 use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId};
@@ -37,7 +34,7 @@ pub const PAGE_KEYS_MAX: usize = 10_000;
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A read-only request to a registry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum Query {
     /// The owner of a name. If a fencing token is given, it must match the current grant.
@@ -75,7 +72,7 @@ impl Query {
 }
 
 /// A part of a list, in byte order of the keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// Only keys that begin with this prefix, which may be empty.
     pub prefix: String,
@@ -146,7 +143,7 @@ pub fn truncate_page<K: ToString, T>(
 }
 
 /// The result of a [`Query`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum QueryResult {
     /// The registration or membership that a lookup found.
@@ -214,7 +211,7 @@ impl QueryResult {
 }
 
 /// A group and the number of its members.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCount {
     /// The name of the group.
     pub group: Group,

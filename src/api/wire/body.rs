@@ -263,6 +263,9 @@ pub struct ProblemBody<'a> {
     /// The current entry.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub current: Option<EntryBody<'a>>,
+    /// The epoch of the lease, if the write had a lower one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u64>,
     /// The node id of the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,

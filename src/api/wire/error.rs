@@ -26,6 +26,9 @@ pub enum DecodeError {
     /// A required entry is missing.
     #[error("the response lacks an entry")]
     NoEntry,
+    /// A rejection for a stale epoch lacks the lease's epoch.
+    #[error("the rejection does not contain the lease's epoch")]
+    NoEpoch,
     /// An entry has neither all fields of a name nor all fields of a membership.
     #[error("an entry must have name, owner and registered_at, or group, member and joined_at")]
     NoHolder,

@@ -1,8 +1,8 @@
 //! The names of Quorate's own HTTP headers.
 //!
 //! Most are response headers, which say who responded and how far the result can be trusted. They
-//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`] is a request header, and
-//! [`CLUSTER_ID`] is used in both directions.
+//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`] and [`EPOCH`] are request
+//! headers, and [`CLUSTER_ID`] is used in both directions.
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";
@@ -23,6 +23,10 @@ pub const ACKS: &str = "quorate-acks";
 pub const RESERVED: &str = "quorate-reserved";
 /// The time since this node last heard from all peers (`ap`) or from the leader (`stale` reads).
 pub const STALENESS_MS: &str = "quorate-staleness-ms";
+/// `cp`, if a lease was created or renewed: its [incarnation](crate::LeaseEpoch::incarnation).
+pub const INCARNATION: &str = "quorate-incarnation";
+/// In the request of a write under a lease: a [`LeaseEpoch`](crate::LeaseEpoch).
+pub const EPOCH: &str = "quorate-epoch";
 /// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";

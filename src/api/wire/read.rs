@@ -38,6 +38,8 @@ pub struct ReceivedProblem<'a> {
     pub applied: Option<Revision>,
     /// The entry that caused a rejection. It is validated only by [`rejection`].
     current: Option<EntryBody<'a>>,
+    /// The lease's epoch, if the write had a lower one.
+    pub epoch: Option<u64>,
 }
 
 impl<'a> ReceivedProblem<'a> {
@@ -53,6 +55,7 @@ impl<'a> ReceivedProblem<'a> {
             leader: body.leader,
             applied: body.applied.map(|revision| revision.revision(mode)).transpose()?,
             current: body.current,
+            epoch: body.epoch,
         })
     }
 }
@@ -66,7 +69,7 @@ pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeErr
 /// cause, such as a timeout or a missing permission.
 pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
     let current = problem.current.as_ref().map(|body| body.entry(mode)).transpose()?;
-    code_rejection(problem.code, current)
+    code_rejection(problem.code, current, problem.epoch)
 }
 
 /// Parses the outcome of a command from a response with a status below 300.

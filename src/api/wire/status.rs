@@ -51,6 +51,8 @@ pub enum Code {
     LeaseTaken,
     /// The lease belongs to another credential.
     LeaseForeign,
+    /// The write has a lower epoch than its lease.
+    EpochStale,
     /// The cluster has no server with that id.
     NodeUnknown,
     /// The server was removed, and its id cannot be used again.
@@ -245,6 +247,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             403,
             None,
             "The lease belongs to another credential.",
+        ),
+        row(
+            EpochStale,
+            "epoch_stale",
+            Rejection,
+            409,
+            None,
+            "The lease has a higher epoch than this write.",
         ),
         row(
             NodeUnknown,
@@ -515,15 +525,17 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::LeaseExpired => Code::LeaseExpired,
         Rejection::LeaseTaken => Code::LeaseTaken,
         Rejection::LeaseForeign => Code::LeaseForeign,
+        Rejection::EpochStale { .. } => Code::EpochStale,
     }
 }
 
 /// Returns the rejection that an error code stands for, or `None` for other codes. This is the
-/// inverse of [`rejection_code`]. `current` is the entry in the response. Fails if the rejection
-/// needs an entry and there is none.
+/// inverse of [`rejection_code`]. `current` and `epoch` are from the response. Fails if the
+/// rejection needs one of them and the response lacks it.
 pub(super) fn code_rejection(
     code: Code,
     current: Option<Entry>,
+    epoch: Option<u64>,
 ) -> Result<Option<Rejection>, DecodeError> {
     let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
@@ -538,6 +550,7 @@ pub(super) fn code_rejection(
         Code::LeaseExpired => Rejection::LeaseExpired,
         Code::LeaseTaken => Rejection::LeaseTaken,
         Code::LeaseForeign => Rejection::LeaseForeign,
+        Code::EpochStale => Rejection::EpochStale { epoch: epoch.ok_or(DecodeError::NoEpoch)? },
 
         // These errors concern the request, the server or the cluster, and not an entry or a lease.
         Code::Malformed

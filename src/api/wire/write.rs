@@ -99,6 +99,8 @@ pub struct Problem<'a> {
     pub retryable: bool,
     /// The entry that caused the rejection, if any.
     pub current: Option<&'a Entry>,
+    /// The epoch of the lease, if the write had a lower one.
+    pub epoch: Option<u64>,
     /// The leader, if the client should ask it instead.
     pub leader: Option<NodeId>,
     /// The leader's client address, if known.
@@ -120,6 +122,7 @@ impl<'a> Problem<'a> {
             outcome,
             retryable: false,
             current: None,
+            epoch: None,
             leader: None,
             leader_http: None,
             applied: None,
@@ -141,7 +144,12 @@ impl<'a> Problem<'a> {
             | Rejection::LeaseUnknown
             | Rejection::LeaseExpired
             | Rejection::LeaseTaken
-            | Rejection::LeaseForeign => None,
+            | Rejection::LeaseForeign
+            | Rejection::EpochStale { .. } => None,
+        };
+        let epoch = match rejection {
+            Rejection::EpochStale { epoch } => Some(*epoch),
+            _ => None,
         };
 
         let detail = match rejection {
@@ -149,13 +157,17 @@ impl<'a> Problem<'a> {
                 "let the process that holds the member change it, or pass the member's lease; to \
                  remove the member, stop that process, or send DELETE",
             ),
+            Rejection::EpochStale { .. } => Some(
+                "if you still want this write, send it again with `epoch` as the last number of \
+                 Quorate-Epoch",
+            ),
             _ => None,
         };
 
         // Idempotence matters only for an unknown outcome, and a rejection is never applied.
         let is_idempotent = false;
         let retryable = code.retryable(FailureOutcome::NotApplied, is_idempotent);
-        Self { current, detail, retryable, ..Self::of(code, outcome) }
+        Self { current, epoch, detail, retryable, ..Self::of(code, outcome) }
     }
 
     /// Marks an unknown lease as retryable in `ap`, where a lease that was created at another
@@ -181,6 +193,7 @@ impl<'a> From<&Problem<'a>> for ProblemBody<'a> {
             outcome: problem.outcome.map(|outcome| outcome.as_str().into()),
             retryable: problem.retryable,
             current: problem.current.map(Into::into),
+            epoch: problem.epoch,
             leader: problem.leader,
             leader_http: problem.leader_http.map(Into::into),
             applied: problem.applied.map(Into::into),

@@ -179,6 +179,7 @@ fn with_headers<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>
         staleness_ms: parse_header(response, header::STALENESS_MS),
         acks: header_text(response, header::ACKS).and_then(header::parse_share),
         is_reserved: parse_header(response, header::RESERVED),
+        incarnation: parse_header(response, header::INCARNATION),
     };
     Ok(Reply { value, revision, provenance })
 }

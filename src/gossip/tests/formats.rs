@@ -140,7 +140,7 @@ fn messages() -> Vec<(&'static str, Message)> {
             version: version(20),
             side: SideId { nodes: 5, epoch: 6 },
         },
-        GreetingOfNextVersion => Message::GreetingOfNextVersion,
+        Unused => Message::Unused,
         Compare => Message::Compare { hash: version(20).hash() },
         Vector => Message::Vector { version: version(20), wants_reply: true },
         Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },
@@ -163,7 +163,8 @@ fn messages_have_their_golden_bytes() {
         relay: Some(Relay { from: 2, to: 3 }),
         message: Message::Confirmed { last: id(9) },
     };
-    let straight = messages().into_iter().map(|(label, message)| (label, message.straight()));
+    let used = messages().into_iter().filter(|(_, message)| !matches!(message, Message::Unused));
+    let straight = used.map(|(label, message)| (label, message.straight()));
     golden.values(
         straight.chain([("a relayed message", relayed)]),
         Envelope::encode,

@@ -20,14 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use quorate_gossip::{Channel, Message};
+use quorate_gossip::Channel;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::runtime::GossipRuntime;
 use super::send_queue::QueuedFrame;
 use crate::net::connection::Connection;
-use crate::net::identity::{NextVersion, Purpose};
+use crate::net::identity::Purpose;
 use crate::net::transport::PeerTransport;
 
 /// The time limit for connecting and handshaking, which allows for four slow round trips. A lost
@@ -159,8 +159,7 @@ impl ConnectionTask {
     }
 
     /// Announces the new connection, and then writes the queued messages to it until it breaks.
-    async fn send_until_broken(&mut self, mut connection: Connection) {
-        greet_in_upgrade_tests(&mut connection).await;
+    async fn send_until_broken(&mut self, connection: Connection) {
         if self.channel == Channel::Operations {
             self.runtime.step(|core, now, effects| core.connected(self.peer, now, effects));
         }
@@ -219,14 +218,5 @@ async fn until_peer_is_silent(runtime: &GossipRuntime, peer: NodeId) {
 
         // The first pong can bring the due time forward, so never sleep through the long timeout.
         sleep(Duration::from_millis(left_ms.min(SILENT_AFTER_MS))).await;
-    }
-}
-
-/// Sends the extra message with which the next protocol version begins a connection. That version
-/// exists only in tests of upgrades, so this does nothing in a release.
-async fn greet_in_upgrade_tests(connection: &mut Connection) {
-    if connection.version >= NextVersion::NUMBER {
-        // If this fails, so does the next write.
-        let _ = connection.writer.send(&Message::GreetingOfNextVersion.straight().encode()).await;
     }
 }

@@ -13,7 +13,7 @@
 use axum::body::Bytes;
 use quorate_api::{
     Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody,
-    IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch,
+    FailureOutcome, IDENT_LEN_MAX, META_LEN_MAX, Outcome, PAGE_BYTES_MAX, Rejection, batch,
 };
 
 use super::endpoint::take_or_reject;
@@ -42,6 +42,7 @@ fn apply_route() -> Route {
              applied atomically. Lease commands are not allowed in a batch.",
         )
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .body::<BatchBody>()
         .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
         .command_problems(&[REGISTRY_FAILURES, &[Code::Full]])
@@ -55,9 +56,11 @@ async fn apply(request: HttpRequest) -> HandlerResult {
         request.begin_bulk_command(options.deadline).await?;
     }
     let actions = read_actions(&request, body)?;
+    let epoch = request.read_epoch(&actions)?;
+    let retry = Retry::for_actions(&actions, epoch.as_ref());
 
     let mut result =
-        request.service().batch(request.caller(), request.mode, actions, options).await?;
+        request.service().batch(request.caller(), request.mode, actions, epoch, options).await?;
 
     // A command that finds its name taken returns the existing entry with its metadata. Without a
     // limit, a short batch could cause a huge response.
@@ -65,9 +68,12 @@ async fn apply(request: HttpRequest) -> HandlerResult {
         limit_rejected_metas(&mut reply.value);
     }
 
-    // A batch is never idempotent, because one command may have deleted what another registered.
-    Ok(request.command_response_with(result, Retry::Unsafe, |outcomes, revision| {
-        json(200, batch::results(outcomes, revision))
+    Ok(request.command_response_with(result, retry, |outcomes, revision| match outcomes.first() {
+        // The epoch belongs to the whole batch, of which nothing was applied.
+        Some(Outcome::Rejected(rejection @ Rejection::EpochStale { .. })) => {
+            request.rejection_response(rejection, Some(FailureOutcome::NotApplied))
+        }
+        _ => json(200, batch::results(outcomes, revision)),
     }))
 }
 

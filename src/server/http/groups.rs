@@ -25,8 +25,7 @@ use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{
-    ENTRY_REJECTIONS, HandlerResult, JSON, LEASE_REJECTIONS, REGISTRY_FAILURES, Route,
-    describe_response, schema_ref,
+    ENTRY_REJECTIONS, HandlerResult, JSON, REGISTRY_FAILURES, Route, describe_response, schema_ref,
 };
 use crate::limits::{Permit, Resource};
 use crate::registry::{QueryFailure, QueryOptions};
@@ -132,10 +131,11 @@ fn join_route() -> Route {
         )
         .params(&[GROUP, MEMBER])
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .optional_body::<JoinBody>()
         .entry_response(201, MEMBERSHIP, "A new membership.")
         .entry_response(200, MEMBERSHIP, "The member had already joined.")
-        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS, &[Code::MemberLeased, Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, &[Code::MemberLeased, Code::Full]])
 }
 
 async fn join(request: HttpRequest) -> HandlerResult {
@@ -161,6 +161,7 @@ fn leave_route() -> Route {
             TOKEN.with_description("The fencing token of the membership to delete."),
         ])
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
         .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }

@@ -12,6 +12,7 @@
 //! under overload. One request can renew 1,000 leases, however, so [`limit_keep_alive`] restricts
 //! the large ones.
 
+use std::slice;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -96,8 +97,8 @@ fn create_route() -> Route {
             "Creates a lease. When the lease expires, the entries bound to it are deleted.",
         )
         .description(
-            "If you choose the id, the request is idempotent: an existing lease with the same id, \
-             TTL and credential is kept alive, and the status is 200.",
+            "If you choose the id, an existing lease with the same id, TTL and credential is kept \
+             alive, and the status is 200.",
         )
         .params(WRITE_OPTIONS)
         .body::<CreateLeaseBody>()
@@ -113,8 +114,8 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let lease = lease.map(|id| id.parse()).transpose()?;
 
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
-    let retry = Retry::for_action(&action);
-    match request.service().execute(request.caller(), request.mode, action, options).await? {
+    let retry = Retry::for_actions(slice::from_ref(&action), None);
+    match request.service().execute(request.caller(), request.mode, action, None, options).await? {
         // The lease already exists. The response has to state its remaining time, which only a
         // keep-alive reports.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
@@ -161,12 +162,13 @@ fn revoke_route() -> Route {
         .named(
             "leases",
             "revoke_lease",
-            "Revokes a lease, and immediately deletes all entries bound to it. Idempotent.",
+            "Revokes a lease, and immediately deletes all entries bound to it.",
         )
         .params(&[LEASE])
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS])
+        .command_problems(&[REGISTRY_FAILURES])
 }
 
 async fn revoke(request: HttpRequest) -> HandlerResult {
@@ -180,7 +182,7 @@ fn revoke_all_route() -> Route {
         .named(
             "leases",
             "revoke_leases_of",
-            "Revokes a page of the leases of a credential. For admins. Idempotent.",
+            "Revokes a page of the leases of a credential. For admins.",
         )
         .params(&[CREDENTIAL, AFTER, TIMEOUT])
         .json_response::<RevokedLeasesBody>(
@@ -199,7 +201,9 @@ async fn revoke_all(request: HttpRequest) -> HandlerResult {
         .service()
         .revoke_leases_of(request.caller(), request.mode, credential, after, options.deadline)
         .await?;
-    Ok(request.command_response_with(result, Retry::Safe, |revoked, _| ok_json(revoked)))
+
+    // An abandoned attempt could revoke leases that were created in the meantime.
+    Ok(request.command_response_with(result, Retry::Unsafe, |revoked, _| ok_json(revoked)))
 }
 
 fn keep_alive_route() -> Route {

@@ -30,7 +30,7 @@ use super::params::{
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::ok_json;
-use super::route::{ENTRY_REJECTIONS, HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
+use super::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
@@ -101,15 +101,11 @@ fn register_route() -> Route {
         .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE])
         .params(WRITE_OPTIONS)
         .params(&[IF_MATCH, IF_NONE_MATCH])
+        .with_epoch()
         .body::<RegisterBody>()
         .entry_response(201, NAME_ENTRY, "A new registration.")
         .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
-        .command_problems(&[
-            REGISTRY_FAILURES,
-            LEASE_REJECTIONS,
-            CONDITION_REJECTIONS,
-            &[Code::Full],
-        ])
+        .command_problems(&[REGISTRY_FAILURES, CONDITION_REJECTIONS, &[Code::Full]])
 }
 
 async fn register(request: HttpRequest) -> HandlerResult {
@@ -171,6 +167,7 @@ fn unregister_route() -> Route {
         )
         .params(&[NAME, TOKEN.with_description("The fencing token of the registration to delete.")])
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
         .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }

@@ -220,6 +220,11 @@ fn common_headers(
             "`ap`, if a name was granted: `false` if its arbiter did not confirm that it was free, \
              so that another server may have granted it too.",
         ));
+        headers.push((
+            "Quorate-Incarnation",
+            "`cp`, if a lease was created or renewed: a number for `Quorate-Epoch`, which tells \
+             the lease from a later one with the same id.",
+        ));
     }
 
     headers.push((

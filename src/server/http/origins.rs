@@ -28,7 +28,7 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 /// The response headers that a page from another origin may read.
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, \
     Quorate-Revision, Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id, \
-    Quorate-Sure, Quorate-Reserved";
+    Quorate-Sure, Quorate-Reserved, Quorate-Incarnation";
 
 /// Returns whether web pages from this origin are allowed: `--allow-origin` and the nodes' own
 /// origins.
@@ -109,7 +109,7 @@ pub(super) fn preflight_response() -> Response<Body> {
         ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static(
             "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, \
-             Quorate-Heartbeats, Quorate-Cluster-Id",
+             Quorate-Heartbeats, Quorate-Cluster-Id, Quorate-Epoch",
         ),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));

@@ -166,6 +166,13 @@ const INCLUDE: Param = Param::query(
 /// The options of a command.
 pub const WRITE_OPTIONS: &[Param] = &[TIMEOUT, FORWARD, ACKS];
 
+pub const EPOCH: Param = Param::header(
+    quorate_api::header::EPOCH,
+    "`cp`: `LEASE INCARNATION EPOCH`, for a write under your own lease. The incarnation is the \
+     `Quorate-Incarnation` of the lease. The epoch starts at 0: raise it whenever you abandon an \
+     attempt, which then cannot undo a later write.",
+);
+
 /// The options of a query for entries.
 pub const ENTRY_OPTIONS: &[Param] =
     &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];

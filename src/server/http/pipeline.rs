@@ -13,13 +13,15 @@
 //! have only a limited number of bytes of commands in progress, which is called its *window*. A
 //! command is charged to that window by its estimated size in the log (protocol M7).
 
+use std::slice;
+
 use axum::body::Bytes;
 use quorate_api::path::unquote;
-use quorate_api::{Action, Consistency, Query, Revision};
+use quorate_api::{Action, Consistency, LeaseEpoch, Mode, Query, Revision};
 
 use super::bulk::page_if_long;
 use super::leases::check_ttl;
-use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
+use super::params::{self, EPOCH, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::response::Retry;
@@ -96,9 +98,30 @@ impl HttpRequest {
 
     /// Executes a command, and returns the response.
     pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
-        let retry = Retry::for_action(&action);
-        let result = self.service().execute(self.caller(), self.mode, action, options).await?;
+        let epoch = self.read_epoch(slice::from_ref(&action))?;
+        let retry = Retry::for_actions(slice::from_ref(&action), epoch.as_ref());
+        let result =
+            self.service().execute(self.caller(), self.mode, action, epoch, options).await?;
         Ok(self.command_response(result, retry))
+    }
+
+    /// Reads the epoch of a write with these commands. `ap` enforces none (protocol C6).
+    pub fn read_epoch(&self, actions: &[Action]) -> Result<Option<LeaseEpoch>, RequestError> {
+        if self.mode == Mode::Ap {
+            return Ok(None);
+        }
+        let Some(text) = self.header(&EPOCH)? else { return Ok(None) };
+        let epoch = text.parse::<LeaseEpoch>()?;
+
+        let mut leases = actions.iter().filter_map(Action::lease_used);
+        if let Some(other) = leases.find(|lease| **lease != epoch.lease) {
+            return Err(RequestError::malformed(format!(
+                "Quorate-Epoch is for the lease {}, but the write uses {other}: send the epoch of \
+                 that lease",
+                epoch.lease
+            )));
+        }
+        Ok(Some(epoch))
     }
 
     /// Executes an action that registers a name or joins a group. With `ttl_ms`, it also creates a
@@ -114,6 +137,11 @@ impl HttpRequest {
         if action.lease_bound_to().is_some() {
             return Err(RequestError::malformed(
                 "pass either ttl_ms for a new lease, or lease for an existing one",
+            ));
+        }
+        if self.read_epoch(&[])?.is_some() {
+            return Err(RequestError::malformed(
+                "ttl_ms creates a new lease, which has no epoch yet: leave Quorate-Epoch out",
             ));
         }
         check_ttl(ttl_ms)?;

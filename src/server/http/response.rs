@@ -18,8 +18,8 @@ use axum::http::header::{
 };
 use axum::http::{Method, Response, StatusCode, Uri};
 use quorate_api::{
-    Action, Code, Entry, FailureOutcome, FailureReason, Group, NodeId, Outcome, Problem,
-    Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
+    Action, Code, Entry, FailureOutcome, FailureReason, Group, LeaseEpoch, NodeId, Outcome,
+    Problem, Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
     outcome_status, write,
 };
 use serde::Serialize;
@@ -33,6 +33,7 @@ const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
 const SURE: HeaderName = HeaderName::from_static(header::SURE);
 const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
 const RESERVED: HeaderName = HeaderName::from_static(header::RESERVED);
+const INCARNATION: HeaderName = HeaderName::from_static(header::INCARNATION);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 
 /// The initial size of the buffer for a JSON body, in bytes. A longer body grows the buffer.
@@ -41,15 +42,20 @@ const JSON_CAPACITY: usize = 1_024;
 /// The safety of repeating a failed request that might have been applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retry {
-    /// Applying the request twice does no harm.
+    /// The first attempt does no harm, however late it is applied.
     Safe,
     /// A repetition could, for example, deliver a message twice.
     Unsafe,
 }
 
 impl Retry {
-    pub fn for_action(action: &Action) -> Self {
-        if action.retry_is_safe() { Self::Safe } else { Self::Unsafe }
+    /// Returns the safety of repeating commands, with a higher epoch if they have one.
+    pub fn for_actions(actions: &[Action], epoch: Option<&LeaseEpoch>) -> Self {
+        let is_safe = |action: &Action| match epoch {
+            Some(epoch) => action.retry_is_safe_under(&epoch.lease),
+            None => action.retry_is_safe(),
+        };
+        if actions.iter().all(is_safe) { Self::Safe } else { Self::Unsafe }
     }
 }
 
@@ -194,7 +200,8 @@ impl HttpRequest {
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
 
-        let Provenance { peers, is_sure, acks, staleness_ms, is_reserved } = &reply.provenance;
+        let Provenance { peers, is_sure, acks, staleness_ms, is_reserved, incarnation } =
+            &reply.provenance;
         if let Some(peers) = peers {
             headers.insert(PEERS, fraction_value(*peers));
         }
@@ -209,6 +216,9 @@ impl HttpRequest {
         }
         if let Some(staleness_ms) = staleness_ms {
             headers.insert(STALENESS_MS, number_value(*staleness_ms));
+        }
+        if let Some(incarnation) = incarnation {
+            headers.insert(INCARNATION, number_value(*incarnation));
         }
         response
     }

@@ -30,7 +30,7 @@ use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 use utoipa::openapi::{Content, Ref, RefOr, Required};
 
 use super::ApiContext;
-use super::params::Param;
+use super::params::{EPOCH, Param};
 use super::request_error::RequestError;
 
 pub const JSON: &str = "application/json";
@@ -129,6 +129,11 @@ impl Route {
     pub fn params(mut self, params: &[Param]) -> Self {
         self.params.extend(params);
         self
+    }
+
+    /// Accepts the epoch of a lease, and adds the rejections that it can cause.
+    pub fn with_epoch(self) -> Self {
+        self.params(&[EPOCH]).problems(&[LEASE_REJECTIONS, &[Code::EpochStale]])
     }
 
     /// Describes a required JSON body, and allows the handler to read it.

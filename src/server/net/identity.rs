@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 /// The newest protocol version that this release supports. One version number covers everything
 /// that nodes store and send (protocol V1).
-pub const PROTOCOL_VERSION: u16 = 3;
-/// The oldest supported version, which is that of release 0.5.0. A cluster keeps its version until
-/// an admin raises it.
+pub const PROTOCOL_VERSION: u16 = 4;
+/// The oldest supported version, which is that of releases 0.5 and 0.6. A cluster keeps its version
+/// until an admin raises it.
 pub const PROTOCOL_VERSION_MIN: u16 = 3;
 
 /// This release of the program.
@@ -56,25 +56,6 @@ impl fmt::Display for Versions {
             Self { min, max } if min == max => write!(f, "version {max}"),
             Self { min, max } => write!(f, "versions {min} to {max}"),
         }
-    }
-}
-
-/// A marker in the log entries of a made-up future protocol version, with which test builds test
-/// cluster upgrades. The marker takes no space when encoded. A release build fails to decode it, as
-/// it would fail on an entry of a real newer version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "()")]
-pub struct NextVersion;
-
-impl NextVersion {
-    pub const NUMBER: u16 = PROTOCOL_VERSION + 1;
-}
-
-impl TryFrom<()> for NextVersion {
-    type Error = &'static str;
-
-    fn try_from((): ()) -> Result<Self, Self::Error> {
-        if crate::IS_TEST_BUILD { Ok(Self) } else { Err("this release has no next version") }
     }
 }
 

@@ -197,9 +197,10 @@ pub struct ServeArgs {
     #[cfg(any(test, feature = "injected-bugs"))]
     #[arg(long, hide = true)]
     pub inject_bug: Vec<quorate_api::injected_bugs::InjectedBug>,
-    /// Also support the next protocol version (only in test builds)
+    /// Support no protocol version above this one, as an earlier release does
+    #[cfg(any(test, feature = "injected-bugs"))]
     #[arg(long, hide = true)]
-    pub next_version: bool,
+    pub max_version: Option<u16>,
 }
 
 /// The format of log lines.
@@ -356,7 +357,6 @@ impl TryFrom<ServeArgs> for Config {
 
     fn try_from(args: ServeArgs) -> Result<Self, ConfigError> {
         check_seeds(&args.seeds, args.bootstrap_expect)?;
-        let versions = supported_versions(&args)?;
         let security = Security::try_from(args.security).map_err(ConfigError)?;
         if let Some(url) = &args.advertise_http {
             check_advertised_url(url, &security)?;
@@ -371,6 +371,10 @@ impl TryFrom<ServeArgs> for Config {
         let bugs = args.inject_bug.into_iter().collect();
         #[cfg(not(any(test, feature = "injected-bugs")))]
         let bugs = InjectedBugs::default();
+
+        let versions = Versions::default();
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let versions = Versions { max: args.max_version.unwrap_or(versions.max), ..versions };
 
         Ok(Self {
             name: args.name,
@@ -440,19 +444,6 @@ fn check_seeds(seeds: &[String], bootstrap_expect: Option<usize>) -> Result<(), 
         )));
     }
     Ok(())
-}
-
-/// Returns the protocol versions of this build. A test build can add a made-up next version.
-fn supported_versions(args: &ServeArgs) -> Result<Versions, ConfigError> {
-    if args.next_version && !crate::IS_TEST_BUILD {
-        return Err(ConfigError("--next-version: this build has no next version".to_owned()));
-    }
-
-    let mut versions = Versions::default();
-    if args.next_version {
-        versions.max += 1;
-    }
-    Ok(versions)
 }
 
 /// Checks the scheme of `--advertise-http`. A node without TLS may still advertise https, because

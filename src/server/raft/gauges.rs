@@ -53,11 +53,11 @@ impl RaftNode {
         resources
     }
 
-    /// Returns a copy of the table that was encoded and decoded again. Decoding recomputes the
-    /// sizes and the memory use of each credential, so a difference from the original shows a bug
-    /// in their incremental updates.
+    /// Returns a copy of the table that was rebuilt from its rows. That recomputes the sizes and
+    /// the memory use of each credential, so a difference from the original shows a bug in their
+    /// incremental updates.
     pub fn recounted_table(&self) -> Table {
-        let bytes = postcard::to_stdvec(&self.handles.view.now().table).expect("it is plain data");
-        quorate_api::committed::decode(|| postcard::from_bytes(&bytes)).expect("it is a table")
+        let table = &self.handles.view.now().table;
+        table.rebuilt(table.revision(), Some)
     }
 }

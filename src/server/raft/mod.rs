@@ -14,6 +14,7 @@
 //! The other modules:
 //!
 //! - [`election`]: who leads, and when this node campaigns, votes, sends heartbeats and resigns
+//! - [`formats`]: the encodings of log commands, their results and the table, by cluster version
 //! - `gauges`: read-only views for the simulation
 //! - `handles`: the shared state from which the parts are built
 //! - [`lease`]: renews and expires leases
@@ -23,6 +24,7 @@
 //! - [`types`]: the types that openraft works with
 
 pub mod election;
+pub mod formats;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod gauges;
 mod handles;

@@ -439,6 +439,8 @@ impl RaftNode {
         self.registry.catch_up(&call).await?;
 
         let table = self.handles.view.now().table.clone();
+        // Read after the table, so that the format has room for all that the table contains.
+        let version = self.handles.view.cluster_version();
         let revision = table.revision();
         let term = self.handles.raft.metrics().borrow_watched().current_term;
         let cluster = self.handles.transport.identity().cluster.clone();
@@ -448,7 +450,8 @@ impl RaftNode {
         // running if this request times out.
         let env = self.handles.env.clone();
         let drafting = env.spawn_blocking(move || {
-            BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
+            BackupDraft::new(RELEASE, &cluster, version, table, term, at)
+                .map(|draft| (draft, permit))
         });
         let Ok(joined) = timeout_at(deadline, drafting).await else {
             return Err(FailureReason::Timeout);

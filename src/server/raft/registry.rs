@@ -27,6 +27,7 @@ use quorate_api::{
 use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
+use super::formats::v4;
 use super::handles::RaftHandles;
 use super::proposal::Proposal;
 use super::replication::members::{Decision, MembershipChanger};
@@ -41,7 +42,7 @@ use super::storage::log::store::LogStore;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
-use crate::raft::log_command::{CommandResult, LogCommand};
+use crate::raft::log_command::{CommandResult, Write};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,
@@ -105,27 +106,39 @@ impl Registry for RaftRegistry {
         action: Action,
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
+        let action = match action {
+            // Choose the id before proposing, so that every replica stores the same id.
+            Action::CreateLease { lease: None, ttl_ms, credential } => {
+                Action::CreateLease { lease: self.new_lease_id(), ttl_ms, credential }
+            }
+            action => action,
+        };
         let revoked = match &action {
             Action::RevokeLease { lease, .. } => Some(lease.clone()),
             _ => None,
         };
-        let log_command = self.build_log_command(action, options);
-        let Some(proposal) = Proposal::encode(&log_command) else {
+        let defers_release = revoked.as_ref().is_some_and(|lease| self.is_large_lease(lease));
+
+        let commands = vec![self.command(action)];
+        let Some(proposal) = self.encode_write(commands, defers_release, options) else {
             return Err(rejected("the command is too long for the log"));
         };
-
         let result = self.execute_proposal(proposal, options).await?.pop();
         let Some(CommandResult { outcome, mut revision }) = result else {
             return Err(unknown_outcome("a command had no outcome"));
         };
 
-        // A revocation gets its response only when all of the lease's entries are gone.
+        // A revocation gets its response only when all of the lease's entries are gone. A large
+        // lease takes several log entries (protocol C5), which an earlier attempt may have begun.
         if let Some(lease) = revoked
-            && may_still_be_deleting(&log_command, &outcome)
+            && (defers_release || outcome == Outcome::Ended(DeleteOutcome::Before))
         {
             revision = Box::pin(self.wait_until_released(&lease, revision, options)).await?;
         }
 
+        if let Outcome::LeaseCreated { .. } = outcome {
+            return Ok(self.lease_reply_at(revision, outcome));
+        }
         Ok(reply_at(revision, outcome))
     }
 
@@ -183,8 +196,8 @@ impl Registry for RaftRegistry {
         let at = UnixMillis(self.env.clock.wall_ms());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let log_command = LogCommand::for_batch(commands, options.by.as_ref());
-        let Some(proposal) = Proposal::encode(&log_command) else {
+        let defers_release = false;
+        let Some(proposal) = self.encode_write(commands, defers_release, options) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
 
@@ -207,6 +220,9 @@ impl Registry for RaftRegistry {
         request.seen.clear();
 
         match self.execute_at_leader(ForwardRequest::KeepAlive(request), options).await? {
+            ForwardReply::KeptAlive { leases, revision } if leases.iter().any(Result::is_ok) => {
+                Ok(self.lease_reply_at(revision, leases))
+            }
             ForwardReply::KeptAlive { leases, revision } => Ok(reply_at(revision, leases)),
             _ => Err(unexpected_reply()),
         }
@@ -253,22 +269,25 @@ impl Registry for RaftRegistry {
 
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
-    /// Turns a client's action into the command for the log.
-    fn build_log_command(&self, action: Action, options: &CommandOptions) -> LogCommand {
-        let action = match action {
-            // Choose the id before proposing, so that every replica stores the same id.
-            Action::CreateLease { lease: None, ttl_ms, credential } => {
-                Action::CreateLease { lease: self.new_lease_id(), ttl_ms, credential }
-            }
-            Action::RevokeLease { lease, by } if self.is_large_lease(&lease) => {
-                return LogCommand::Revoke { lease, by };
-            }
-            action => action,
-        };
+    /// Encodes a client's commands for the log. Returns `None` if they are too long.
+    fn encode_write(
+        &self,
+        commands: Vec<Command>,
+        defers_release: bool,
+        options: &CommandOptions,
+    ) -> Option<Proposal> {
+        let write = Write::new(commands, options.by.as_ref(), options.epoch.clone());
+        Proposal::encode(&Write { defers_release, ..write }.into(), self.view.cluster_version())
+    }
 
-        // A closure, because only test builds read the version.
-        let cluster_version = || self.view.membership().borrow().version();
-        LogCommand::for_command(self.command(action), options.by.as_ref(), cluster_version)
+    /// Returns a reply about leases that were alive at this revision. The revision serves as their
+    /// incarnation, which also tells the client that the cluster enforces epochs (protocol C6).
+    fn lease_reply_at<T>(&self, revision: u64, value: T) -> Reply<T> {
+        let mut reply = reply_at(revision, value);
+        if self.view.cluster_version() >= v4::VERSION {
+            reply.provenance.incarnation = Some(revision);
+        }
+        reply
     }
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
@@ -447,16 +466,6 @@ impl RaftRegistry {
         resources.push(("requests and permits of the forwarder", self.router.queued()));
         resources
     }
-}
-
-/// Returns whether a lease may still have entries after its revocation has been applied.
-///
-/// A large lease is deleted over several log entries (protocol C5). A retry finds that the lease
-/// has already ended, but the deletion that the first attempt began may still be in progress.
-fn may_still_be_deleting(revocation: &LogCommand, outcome: &Outcome) -> bool {
-    let is_large = matches!(revocation, LogCommand::Revoke { .. });
-    let had_ended = *outcome == Outcome::Ended(DeleteOutcome::Before);
-    is_large || had_ended
 }
 
 /// Rejects a batch that is too long, or that creates or revokes a lease.

@@ -89,6 +89,11 @@ impl StateView {
         self.membership.clone()
     }
 
+    /// Returns the cluster version that this node has applied, or 0 before the first membership.
+    pub fn cluster_version(&self) -> u16 {
+        self.membership.borrow().version()
+    }
+
     /// Returns why this node cannot apply the next log entry, or `None` if it can.
     pub fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()

@@ -62,8 +62,11 @@ impl Service {
         let create = Action::CreateLease { lease: chosen_id.clone(), ttl_ms, credential: None };
         let create_options = WriteOptions { acks: 1, ..options };
         let started = Instant::now();
-        let lease = match self.execute(caller, mode, create, create_options).await? {
-            Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
+        let created = self.execute(caller, mode, create, None, create_options).await?;
+        let (lease, incarnation) = match created {
+            Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, provenance, .. }) => {
+                (lease, provenance.incarnation)
+            }
 
             // A lease with this id already exists. Using it would be unsafe, because two clients
             // that share a lease could both be granted the name.
@@ -95,13 +98,15 @@ impl Service {
             unreachable!("only names and memberships are bound to leases");
         };
         *field = Some(lease.clone());
-        let result = self.execute(caller, mode, action, options).await?;
+        let mut result = self.execute(caller, mode, action, None, options).await?;
 
-        match result.as_ref().map(|reply| &reply.value) {
-            Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
+        match result.as_mut().map(|reply| (&reply.value, &mut reply.provenance)) {
+            Ok((Outcome::Granted { .. } | Outcome::Held { .. }, provenance)) => {
+                provenance.incarnation = incarnation;
+            }
 
             // Writing the entry took longer than the TTL. A new request can succeed.
-            Ok(Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown)) => {
+            Ok((Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown), _)) => {
                 return Ok(Err(TIMED_OUT));
             }
 

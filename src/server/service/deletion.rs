@@ -73,7 +73,7 @@ impl Service {
         }
 
         let audited = AuditedRequest::begin_deletion(caller, mode, request, actions.len());
-        let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
+        let result = self.batch(caller, mode, actions, None, options).await?.map(|reply| {
             let value = count_deleted(&reply.value, leased, next);
             Reply { value, revision: reply.revision, provenance: reply.provenance }
         });

@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, QueryResult, Recipient,
-    Rejection, Reply, Revision, WatchRequest,
+    Action, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Outcome, Owner, Query, QueryResult,
+    Recipient, Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -51,9 +51,13 @@ pub struct WriteOptions {
 
 impl WriteOptions {
     /// Adds the credential whose leases the client may use. Rejects an unknown client.
-    fn on_behalf_of(self, caller: &Principal) -> Result<CommandOptions, Forbidden> {
+    fn on_behalf_of(
+        self,
+        caller: &Principal,
+        epoch: Option<LeaseEpoch>,
+    ) -> Result<CommandOptions, Forbidden> {
         let Self { deadline, forward, acks, reserves } = self;
-        Ok(CommandOptions { deadline, forward, acks, reserves, by: caller.lease_scope()? })
+        Ok(CommandOptions { deadline, forward, acks, reserves, by: caller.lease_scope()?, epoch })
     }
 }
 
@@ -64,10 +68,11 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut action: Action,
+        epoch: Option<LeaseEpoch>,
         options: WriteOptions,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
-        let options = options.on_behalf_of(caller)?;
+        let options = options.on_behalf_of(caller, epoch)?;
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
@@ -94,12 +99,13 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut actions: Vec<Action>,
+        epoch: Option<LeaseEpoch>,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
         for action in &mut actions {
             authorize(caller, action)?;
         }
-        let options = options.on_behalf_of(caller)?;
+        let options = options.on_behalf_of(caller, epoch)?;
 
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
@@ -149,7 +155,7 @@ impl Service {
         keep: KeepAlive,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Rejection>>>, Forbidden> {
-        let options = options.on_behalf_of(caller)?;
+        let options = options.on_behalf_of(caller, None)?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
 
         let renewing = self.registry(mode).keep_alive(keep, &options);

@@ -13,10 +13,11 @@ use test_kit::allocations::{LARGEST, Recording, largest_allocation};
 use test_kit::golden::Golden;
 
 use crate::net::connection::{FRAME_LEN_MAX, read_frame};
-use crate::net::identity::PROTOCOL_VERSION;
+use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{self, SmallRequest};
+use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogId, SnapshotMeta, Vote};
 
@@ -80,7 +81,7 @@ fn commands(count: usize) -> Vec<Command> {
 
 /// Returns an encoded `ap` message of each kind.
 fn gossip() -> Vec<Vec<u8>> {
-    Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION).samples("Message::")
+    Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION_MIN).samples("Message::")
 }
 
 #[test]
@@ -88,7 +89,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     assert_eq!(excess(&gossip(), |bytes| drop(black_box(Envelope::decode(bytes)))), None, "gossip");
 
     let entry = |at: u64| {
-        let proposal = Proposal::encode(&LogCommand::Batch(commands(3))).unwrap();
+        let proposal = Proposal::encode(&LogCommand::from(commands(3)), PROTOCOL_VERSION).unwrap();
         openraft::entry::RaftEntry::new(
             LogId::new_term_index(1, at),
             openraft::EntryPayload::Normal(proposal),
@@ -114,8 +115,10 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     };
     assert_eq!(excess(&requests, decode), None, "Raft's answers");
 
-    let steps = [LogCommand::Batch(commands(5)), LogCommand::Expire { leases: vec![3; 40] }];
-    let steps = steps.map(|log_command| Proposal::encode(&log_command).unwrap().bytes().to_vec());
+    let steps = [LogCommand::from(commands(5)), LogCommand::Expire { leases: vec![3; 40] }];
+    let steps = Vec::from_iter((PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).flat_map(|version| {
+        steps.each_ref().map(|step| Proposal::encode(step, version).unwrap().bytes().to_vec())
+    }));
 
     let decode = |bytes: &[u8]| {
         black_box(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().is_ok());
@@ -123,7 +126,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     assert_eq!(excess(&steps, decode), None, "log entries");
 
     let decode = |bytes: &[u8]| {
-        black_box(postcard::from_bytes::<Table>(bytes).is_ok());
+        black_box(snapshot_format::decode_slice(bytes).is_ok());
     };
     assert_eq!(excess(&tables(), decode), None, "snapshots");
 }
@@ -133,7 +136,7 @@ fn tables() -> Vec<Vec<u8>> {
     let mut table = Table::default();
     let mut take = |action| {
         let command = Command { action, node: 1, at: UnixMillis(7) };
-        table.apply_log_command(&LogCommand::Command(command), &mut Events::default());
+        table.apply_log_command(&LogCommand::from(vec![command]), &mut Events::default());
     };
 
     for at in 0..20 {
@@ -156,7 +159,9 @@ fn tables() -> Vec<Vec<u8>> {
             take(Action::RevokeLease { lease, by: None });
         }
     }
-    vec![postcard::to_allocvec(&table).unwrap()]
+    let content = SnapshotContent { table, ..SnapshotContent::default() };
+    let versions = PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION;
+    versions.map(|version| snapshot_format::encode_to_vec(&content, version)).collect()
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! The targets of `tests/fuzz` that need private parts of the server. Each panics on a bug.
 
-use std::iter::once;
-
 use bytes::Bytes;
 use quorate_api::committed;
 
@@ -51,7 +49,7 @@ pub fn backup(bytes: &[u8]) {
     let mut check = BackupCheck::default();
     let _ = check.push(bytes).and_then(|()| check.end());
 
-    let content = committed::decode(|| snapshot_format::decode(once(Ok(bytes))));
+    let content = committed::decode(|| snapshot_format::decode_slice(bytes));
     if let Ok(SnapshotContent { mut table, .. }) = content
         && table.check().is_ok()
     {

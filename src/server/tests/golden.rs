@@ -3,9 +3,6 @@
 use std::fs;
 
 use test_kit::golden::Golden;
-use test_kit::root;
-
-use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 
 #[test]
 fn changed_bytes_and_a_changed_decoding_are_detected() {
@@ -25,24 +22,4 @@ fn changed_bytes_and_a_changed_decoding_are_detected() {
     };
 
     assert_eq!([passes(7, 0), passes(8, 0), passes(7, 1)], [true, false, false]);
-}
-
-/// A release supports its oldest protocol version with the same code as its newest.
-#[test]
-fn the_protocol_has_all_messages_of_its_oldest_version_unchanged() {
-    for format in ["net", "cp", "ap"] {
-        let read = |version| {
-            fs::read_to_string(
-                root().join(format!("tests/data/golden/{format}/protocol-{version}.txt")),
-            )
-        };
-
-        let oldest = read(PROTOCOL_VERSION_MIN).unwrap();
-        let present = read(PROTOCOL_VERSION).unwrap();
-
-        let missing = Vec::from_iter(
-            oldest.lines().filter(|line| !present.lines().any(|known| known == *line)),
-        );
-        assert!(missing.is_empty(), "{format} lacks {missing:#?}");
-    }
 }

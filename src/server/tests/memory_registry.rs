@@ -13,8 +13,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use crate::feed::{Feed, Reader};
-use crate::net::identity::PROTOCOL_VERSION;
-use crate::raft::log_command::LogCommand;
+use crate::raft::log_command::Write;
 use crate::raft::table::{Events, Table};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
@@ -72,7 +71,7 @@ fn carry_out(
     events: &mut Events,
 ) -> Outcome {
     let log_command =
-        LogCommand::for_command(command(action), call.by.as_ref(), || PROTOCOL_VERSION);
+        Write::new(vec![command(action)], call.by.as_ref(), call.epoch.clone()).into();
     table.apply_log_command(&log_command, events).remove(0).outcome
 }
 

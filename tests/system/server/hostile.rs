@@ -29,6 +29,7 @@ use quorate_server::internals::net::{
     Connection, FaultTable, Hello, NodeIdentity, NodeInfo, PeerTransport, Purpose, encode_frame,
     to_payload,
 };
+use quorate_server::internals::raft::PROTOCOL_VERSION;
 use quorate_server::internals::raft::{
     AppendResponse, ForwardRequest, LogCommand, LogId, Proposal, RaftRequest, RaftResponse,
     SmallRequest, Vote, forward, rpc,
@@ -282,10 +283,10 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
         lease: None,
         condition: Condition::Takeover,
     };
-    let step = LogCommand::Command(Command { action: register, node: LIAR, at: UnixMillis(0) });
+    let step = LogCommand::from(vec![Command { action: register, node: LIAR, at: UnixMillis(0) }]);
     let lease = || "1".parse::<LeaseId>().unwrap();
     let requests = [
-        ForwardRequest::Command { proposal: Proposal::encode(&step).unwrap() },
+        ForwardRequest::Command { proposal: Proposal::encode(&step, PROTOCOL_VERSION).unwrap() },
         ForwardRequest::ReadIndex,
         ForwardRequest::TransferLead { to: Some(2) },
         ForwardRequest::KeepAlive(KeepAlive { leases: vec![lease()], ..KeepAlive::default() }),

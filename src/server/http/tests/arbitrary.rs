@@ -255,13 +255,14 @@ fn failure(mode: Mode) -> impl Strategy<Value = FailureReason> {
 fn provenance() -> impl Strategy<Value = Provenance> {
     let share = || option::of((0..9_usize, 0..9_usize));
     let flag = || option::of(any::<bool>());
-    (share(), flag(), option::of(any::<u64>()), share(), flag()).prop_map(
-        |(peers, is_sure, staleness_ms, acks, is_reserved)| Provenance {
+    (share(), flag(), option::of(any::<u64>()), share(), flag(), option::of(any::<u64>())).prop_map(
+        |(peers, is_sure, staleness_ms, acks, is_reserved, incarnation)| Provenance {
             peers,
             is_sure,
             staleness_ms,
             acks,
             is_reserved,
+            incarnation,
         },
     )
 }

@@ -49,6 +49,42 @@ fn record(id: &str) -> ConflictRecord {
 }
 
 #[tokio::test]
+async fn c6_a_write_is_retryable_after_unknown_only_if_a_late_attempt_is_harmless() {
+    let unknown = || CommandFailure::Unknown(FailureReason::Timeout);
+    let [cp, ap] = Mode::ALL.map(Scripted::new);
+    *cp.outcome.lock().unwrap() = Err(unknown());
+    *ap.outcome.lock().unwrap() = Err(unknown());
+    let server = Server::start(state(cp, ap)).await;
+
+    let leased = r#"{"owner":"o","lease":"l"}"#;
+    let leased_batch = r#"{"commands":[{"join":{"group":"g","member":"m","lease":"l"}}]}"#;
+    let batch = r#"{"commands":[{"join":{"group":"g","member":"m"}}]}"#;
+    // Each request, and whether it is retryable without and with an epoch.
+    for (method, path, body, expected) in [
+        ("PUT", "cp/names/a", leased, [false, true]),
+        ("PUT", "ap/names/a", leased, [false, false]),
+        ("PUT", "cp/names/a?takeover=true", leased, [false, false]),
+        ("PUT", "cp/names/a", r#"{"owner":"o"}"#, [false, false]),
+        ("PUT", "cp/groups/g/members/m", r#"{"lease":"l"}"#, [false, true]),
+        ("PUT", "cp/groups/g/members/m", "", [false, false]),
+        ("DELETE", "cp/names/a?token=3", "", [true, true]),
+        ("DELETE", "cp/names/a", "", [false, false]),
+        ("POST", "cp/batch", leased_batch, [false, true]),
+        ("POST", "cp/batch", batch, [false, false]),
+        ("POST", "cp/leases", r#"{"ttl_ms":5000}"#, [true, true]),
+        ("POST", "cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#, [false, false]),
+        ("DELETE", "cp/leases/l", "", [false, true]),
+    ] {
+        for (headers, expected) in [&[][..], &[("Quorate-Epoch", "l 1 0")]].iter().zip(expected) {
+            let path = format!("/v1/{path}");
+            let response = raw::send(server.addr, method, &path, headers, body.as_bytes()).await;
+            assert_eq!(response.status, 504, "{method} {path}");
+            assert_eq!(response.json()["retryable"], expected, "{method} {path} {headers:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn creating_the_same_lease_again_keeps_it_alive() {
     let (server, cp) = scripted().await;
 
@@ -76,7 +112,7 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((response.status, response.code().as_str()), (410, "lease_expired"));
 
-    // The keep-alive's outcome is unknown. With the client's own id, a retry is harmless.
+    // The keep-alive's outcome is unknown. The creation is over, so a retry is harmless.
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(true)));
@@ -102,11 +138,6 @@ async fn an_invalid_lease_is_rejected_with_the_reason() {
         assert_eq!(response.json()["outcome"], "not_applied");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
-
-    // Without an id from the client, a retry might create a second lease.
-    *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
-    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(false)));
 
     // The registry rejects an id that is already in use.
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Rejected(Rejection::LeaseTaken)));
@@ -313,15 +344,11 @@ async fn leases_are_read_listed_and_revoked() {
     assert_eq!((result.status, result.code().as_str()), (404, "lease_unknown"));
     assert_eq!(send(&server, "GET", "/v1/cp/leases/l?prefix=x", "").await.status, 400);
 
-    // A revocation is idempotent, so it may be retried after an unknown outcome.
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Ended(DeleteOutcome::Now)));
     let result = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
     assert_eq!((result.status, result.body.as_str()), (200, r#"{"ended":"now"}"#));
     let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(revoke)));
-    *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let result = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
-    assert_eq!((result.status, result.json()["retryable"].as_bool()), (504, Some(true)));
 
     // A revocation takes no condition, and must not silently ignore one.
     let result =

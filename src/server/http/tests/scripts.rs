@@ -78,6 +78,11 @@ fn bad_input_of_every_kind_gets_an_error_that_says_what_is_wrong() {
 }
 
 #[test]
+fn c6_an_abandoned_attempt_cannot_undo_a_later_write() {
+    run("epochs.txt");
+}
+
+#[test]
 fn nodes_are_promoted_and_removed() {
     run("nodes.txt");
 }

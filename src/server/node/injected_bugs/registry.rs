@@ -87,6 +87,11 @@ impl BuggyRegistry {
         }
     }
 
+    fn corrupt_options(&self, options: &CommandOptions) -> CommandOptions {
+        let epoch = if injected!(self.bugs, IgnoreEpochs) { None } else { options.epoch.clone() };
+        CommandOptions { epoch, ..options.clone() }
+    }
+
     /// Changes the TTL of a new lease, or removes the fencing token from a command.
     fn corrupt_action(&self, mut action: Action) -> Action {
         if let Action::CreateLease { ttl_ms, .. } = &mut action {
@@ -198,6 +203,7 @@ impl Registry for BuggyRegistry {
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.corrupt_action(action);
+        let options = &self.corrupt_options(options);
         let mut reply = match &self.raft {
             Some(raft) if injected!(self.bugs, AckEarly) => {
                 acknowledge_early(raft, action, options).await?
@@ -271,7 +277,7 @@ impl Registry for BuggyRegistry {
         actions: Vec<Action>,
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.inner.batch(actions, options).await
+        self.inner.batch(actions, &self.corrupt_options(options)).await
     }
 
     fn mode(&self) -> Mode {

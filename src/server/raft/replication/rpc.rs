@@ -39,12 +39,12 @@ use crate::raft::election::contacts::Contacts;
 use crate::raft::election::driver::Elector;
 use crate::raft::election::leadership::{DISK_TIMEOUT, Timing};
 use crate::raft::election::machine::PeerProcess;
+use crate::raft::formats::pieces::PIECE_LEN_MAX;
 use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::Raft;
 use crate::raft::storage::disk_budget::DiskBudget;
 use crate::raft::storage::log::store::LogStore;
 use crate::raft::storage::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
-use crate::raft::storage::snapshot_format::PIECE_LEN_MAX;
 use crate::raft::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// The time that a heartbeat waits for openraft, which blocks while it saves a vote.

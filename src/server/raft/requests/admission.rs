@@ -192,13 +192,15 @@ impl CommandAdmission {
         }
 
         let log_command = proposal.decode().map_err(rejected)?;
-        let actions = log_command.commands().iter().map(|command| &command.action);
+        let actions = log_command.commands().map(|command| &command.action);
         let table_space = match capacity {
             // Deleting is how clients free space on a nearly full disk.
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
-                let growth = Growth::of(actions, log_command.credential(), table);
+                // A proposal has one write until it is merged.
+                let by = log_command.writes().first().and_then(|write| write.by.as_ref());
+                let growth = Growth::of(actions, by, table);
                 self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };

@@ -24,7 +24,7 @@ use std::sync::{Arc, RwLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt, join_all};
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -38,6 +38,8 @@ use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
 use crate::net::transport::{DIAL_TIMEOUT, PeerTransport};
 use crate::raft::election::contacts::Contacts;
+use crate::raft::formats::v3::types::{Freeze, Frozen, Thaw};
+use crate::raft::formats::v4;
 use crate::raft::log_command::CommandResult;
 use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, KeepAlive};
@@ -70,7 +72,7 @@ pub enum ForwardRequest {
     /// remove all others.
     TransferLead { to: Option<NodeId> },
     /// Keeps leases alive.
-    KeepAlive(KeepAlive),
+    KeepAlive(#[serde(with = "Frozen")] KeepAlive),
     /// Asks how much time a lease has left, which only the leader knows.
     Lease(LeaseId),
 }
@@ -78,16 +80,23 @@ pub enum ForwardRequest {
 /// The leader's response to a request that it has executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardReply {
-    /// The result of each client command of a log entry.
-    Applied(Vec<CommandResult>),
+    /// The result of each command of a write. On the wire, only for a proposal of version 3.
+    Applied(#[serde(with = "Frozen")] Vec<CommandResult>),
     /// The read index.
     Index(u64),
     /// The result of a leadership transfer.
     LeadDecided(Result<MembershipOutcome, MembershipRejection>),
     /// The result for each lease.
-    KeptAlive { leases: Vec<Result<KeepAliveReply, Rejection>>, revision: u64 },
+    KeptAlive {
+        #[serde(with = "Frozen")]
+        leases: Vec<Result<KeepAliveReply, Rejection>>,
+        revision: u64,
+    },
     /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.
     Lease { index: u64, left_ms: Option<u64> },
+    /// `Applied` for a proposal of any later version. It exists only on the wire, because
+    /// [`decode_results`] converts it back.
+    AppliedV4(#[serde(with = "v4::results")] Vec<CommandResult>),
 }
 
 /// The result of a request to the leader.
@@ -386,12 +395,19 @@ pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
 
 /// Encodes a response, which has a result for each request.
 pub fn encode_results(results: &[ForwardResult]) -> Bytes {
-    postcard::to_stdvec(results).expect("results are plain data").into()
+    let results = Vec::from_iter(results.iter().map(|result| result.as_ref().map_err(Freeze)));
+    postcard::to_stdvec(&results).expect("results are plain data").into()
 }
 
 /// Decodes a response. Its strings come from the leader's table, and are not validated again.
 pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
-    committed::decode(|| postcard::from_bytes(bytes).ok())
+    let results: Vec<Result<_, _>> = committed::decode(|| postcard::from_bytes(bytes).ok())?;
+    let results = results.into_iter().map(|result| match result {
+        Ok(ForwardReply::AppliedV4(results)) => Ok(ForwardReply::Applied(results)),
+        Ok(reply) => Ok(reply),
+        Err(Thaw(failure)) => Err(failure),
+    });
+    Some(results.collect())
 }
 
 /// Returns the number of lease ids and fencing tokens in a keep-alive.
@@ -415,7 +431,17 @@ pub async fn serve<Respond, Responding>(
 
         // The requests run concurrently, so that the leader can combine them into one log entry or
         // one keep-alive round.
-        let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
+        let results = join_all(requests.into_iter().map(|request| {
+            // A peer that has written the format of version 4 also reads it (protocol V1).
+            let is_v4 = matches!(
+                &request,
+                ForwardRequest::Command { proposal } if proposal.version() >= v4::VERSION
+            );
+            respond(request, deadline).map(move |result| match result {
+                Ok(ForwardReply::Applied(results)) if is_v4 => Ok(ForwardReply::AppliedV4(results)),
+                other => other,
+            })
+        }));
         Some(async move { encode_results(&results.await) })
     };
 

@@ -1,9 +1,9 @@
 //! Writes to the Raft log while this node leads.
 //!
 //! Each log entry has a fixed cost, so the [`Proposer`] collects the commands that arrive while the
-//! previous ones commit. Adjacent single commands of the same kind and credential share one entry,
-//! and the entry's results are split among their clients again (protocol C9). A batch of commands
-//! that a client has sent keeps an entry of its own:
+//! previous ones commit. Adjacent single commands share one entry, and the entry's results are
+//! split among their clients again (protocol C9). A batch of commands that a client has sent keeps
+//! an entry of its own:
 //!
 //! ```text
 //! proposals     A   B   C   [D E]   F
@@ -18,6 +18,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::injected_bugs::InjectedBugs;
@@ -31,6 +32,7 @@ use crate::raft::election::leadership::Leadership;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::state_machine::Raft;
+use crate::raft::types::version_of;
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a log entry's commands, or one failure for all.
@@ -170,7 +172,8 @@ pub async fn propose_internal(
     log_command: &LogCommand,
 ) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
-    let proposal = Proposal::encode(log_command).expect("internal steps are short");
+    let version = version_of(raft.server_metrics().borrow_watched().membership_config.nodes());
+    let proposal = Proposal::encode(log_command, version).expect("internal steps are short");
 
     // openraft compares the term when it appends the entry. A check here could be outdated by then.
     let (responder, done) = ProgressResponder::complete_only();

@@ -36,16 +36,19 @@ use super::disk_budget::DiskUsage;
 use super::encoding::as_record;
 use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
-use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
+use super::snapshot_format::{self, SnapshotContent};
 use crate::env::Env;
 use crate::env::disk::{is_damage, is_disk_full};
-use crate::raft::types::{SnapshotMeta, TypeConfig};
+use crate::raft::formats::pieces::PIECE_LEN_MAX;
+use crate::raft::types::{SnapshotMeta, TypeConfig, version_of};
 
 /// openraft's pair of a snapshot's metadata and its data.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// The key of the current snapshot's [`SnapshotRecord`].
 const CURRENT_KEY: &[u8] = b"M:current";
+/// The first byte of that record. The snapshot itself begins with a version of its own.
+const RECORD_VERSION: u8 = 6;
 /// The first byte of every row's key.
 const ROW_PREFIX: &[u8] = b"S";
 /// A piece is stored in small rows, because sled keeps several thousand rows in memory.
@@ -297,7 +300,8 @@ impl SnapshotStore {
         content: &SnapshotContent,
     ) -> io::Result<Snapshot> {
         let mut draft = self.draft()?;
-        snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
+        let cluster_version = version_of(meta.last_membership.nodes());
+        snapshot_format::encode(content, cluster_version, &mut |piece| draft.push(&piece))?;
 
         let record = self.publish(meta, &draft)?;
         self.delete_garbage()?;
@@ -600,10 +604,9 @@ fn row_keys(id: u64, pieces: Range<u32>) -> impl Iterator<Item = [u8; 14]> {
     pieces.flat_map(move |piece| (0..ROWS_MAX).map(move |row| row_key(id, piece, row)))
 }
 
-/// Writes the record of the current snapshot: the version, the record, and a checksum of both.
+/// Writes the record of the current snapshot: its version, the record, and a checksum of both.
 fn write_record(db: &SledDatabase, record: &SnapshotRecord) -> io::Result<()> {
-    let mut bytes =
-        postcard::to_extend(record, vec![SNAPSHOT_VERSION]).map_err(io::Error::other)?;
+    let mut bytes = postcard::to_extend(record, vec![RECORD_VERSION]).map_err(io::Error::other)?;
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
     db.insert(CURRENT_KEY, bytes)
 }
@@ -619,7 +622,7 @@ fn read_record(db: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
     }
 
     match content.split_first() {
-        Some((&SNAPSHOT_VERSION, record)) => {
+        Some((&RECORD_VERSION, record)) => {
             postcard::from_bytes(record).map(Some).map_err(io::Error::other)
         }
         _ => Err(io::Error::other("the current snapshot has another version")),

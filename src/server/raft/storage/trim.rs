@@ -29,7 +29,7 @@ use tokio::time::{Instant, interval, sleep};
 use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskCapacity, LOG_LIMIT_MIN};
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
-use super::snapshot_format::PIECE_LEN_MAX;
+use crate::raft::formats::pieces::PIECE_LEN_MAX;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::types::LogId;
 

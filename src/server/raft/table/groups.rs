@@ -1,37 +1,25 @@
-//! Joining and leaving groups, and the encoding of groups in a snapshot.
+//! Joining and leaving groups.
 //!
 //! A group is a set of members, such as the instances of a service. It needs no creation: it
 //! appears with its first member, and disappears with its last. Unlike a name, a membership has no
 //! owner to compete for. A second join of the same member updates its metadata and lease, and keeps
 //! its fencing token.
-//!
-//! In memory, all memberships are in one sorted map. A snapshot nests them by group:
-//!
-//! ```text
-//! memory:    (db, a) -> grant, (db, b) -> grant, (web, a) -> grant
-//! snapshot:  { db: { a: grant, b: grant }, web: { a: grant } }
-//! ```
-
-use std::fmt;
 
 use quorate_api::{
     Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
 };
-use serde::de::{Error, MapAccess, Visitor};
-use serde::ser::SerializeMap;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::leases::Key;
-use super::packed::{EntryReader, PackedBuilder, PackedMap, group_prefix};
+use super::packed::{PackedMap, group_prefix};
 use super::{Events, Grant, NoSuchGrant, Table};
 
 /// Every group with its members, including the hidden members of ending leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Groups {
-    members: PackedMap<(Group, Member), Grant>,
+    pub members: PackedMap<(Group, Member), Grant>,
     /// The number of members of each group, so that a list of groups need not read the members. It
     /// is counted again when a snapshot is decoded.
-    sizes: PackedMap<Group, u64>,
+    pub sizes: PackedMap<Group, u64>,
 }
 
 impl Groups {
@@ -219,75 +207,5 @@ impl Table {
         self.leases.unbind(&grant, Key::Member(group.clone(), member.clone()));
         let entry = grant.entry(Holder::Member(group.clone(), member.clone()));
         Some(Change::Left { entry, reason })
-    }
-}
-
-/// Writes each group as a map of its own.
-impl Serialize for Groups {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.sizes.len()))?;
-        for (group, size) in self.sizes.iter() {
-            map.serialize_entry(&group, &GroupMembers { groups: self, group: &group, size })?;
-        }
-        map.end()
-    }
-}
-
-/// The members of one group, which are written as a map without being collected first.
-struct GroupMembers<'a> {
-    groups: &'a Groups,
-    group: &'a Group,
-    size: u64,
-}
-
-impl Serialize for GroupMembers<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.size as usize))?;
-        for (member, grant) in self.groups.members(self.group, &Page::default()) {
-            map.serialize_entry(&member, &grant)?;
-        }
-        map.end()
-    }
-}
-
-impl<'de> Deserialize<'de> for Groups {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(GroupsVisitor)
-    }
-}
-
-/// A serde visitor that decodes groups, and counts the members of each.
-struct GroupsVisitor;
-
-impl<'de> Visitor<'de> for GroupsVisitor {
-    type Value = Groups;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("groups with their members")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut groups: A) -> Result<Groups, A::Error> {
-        let mut members = PackedBuilder::default();
-        let mut sizes = PackedBuilder::default();
-        while let Some(group) = groups.next_key::<Group>()? {
-            let mut size = 0_u64;
-            groups.next_value_seed(EntryReader::new(|member: Member, grant: Grant| {
-                size += 1;
-                members.push(&(group.clone(), member), &grant)
-            }))?;
-
-            // A zero byte separates the group from the member in a key. With one in its name, this
-            // group's members would be read back as those of another group.
-            let invalid = || A::Error::custom("a group has a zero byte, or is out of order");
-            if group.as_str().contains('\0') {
-                return Err(invalid());
-            }
-
-            let is_in_order = sizes.push(&group, &size);
-            if !is_in_order {
-                return Err(invalid());
-            }
-        }
-        Ok(Groups { members: members.finish(), sizes: sizes.finish() })
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! log command   effect
-//! Revoke        the lease is *ending*: clients no longer see it or its entries
+//! Writes        the lease is *ending*: clients no longer see it or its entries
 //! Release       10,000 entries are released
 //! Release       10,000 entries are released
 //! Release       5,000 entries are released, and the lease is gone
@@ -22,7 +22,7 @@ use quorate_api::{
     Page, Rejection, Token,
 };
 
-use super::leases::{EndingLeases, Key, LeaseFacts};
+use super::leases::{EndingLeases, Key, LeaseEnd, LeaseFacts};
 use super::{Events, LeaseEvent, Table};
 use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 
@@ -109,8 +109,7 @@ impl Table {
                 self.end_lease_immediately(live.number, &EndReason::LeaseRevoked, events)
             }
             Release::Later => {
-                let changes =
-                    self.end_lease_gradually(live.number, EndReason::LeaseRevoked, events);
+                let changes = self.end_lease_gradually(live.number, LeaseEnd::Revoked, events);
                 self.add_revision(changes, events);
             }
         }
@@ -166,12 +165,12 @@ impl Table {
     fn end_lease_gradually(
         &mut self,
         number: u64,
-        reason: EndReason,
+        end: LeaseEnd,
         events: &mut Events,
     ) -> Vec<Change> {
         let lease = self.leases.id(number).expect("it is live");
-        let changes = self.remove_lease(number, &reason, events);
-        self.leases.ending.insert(number, lease, reason);
+        let changes = self.remove_lease(number, &end.into(), events);
+        self.leases.ending.insert(number, lease, end);
         changes
     }
 
@@ -179,7 +178,7 @@ impl Table {
     /// first.
     pub(super) fn release_entries(&mut self, number: u64, entries_max: u64, events: &mut Events) {
         let mut changes = if self.leases.has_number(number) {
-            self.end_lease_gradually(number, EndReason::LeaseExpired, events)
+            self.end_lease_gradually(number, LeaseEnd::Expired, events)
         } else {
             Vec::new()
         };

@@ -21,8 +21,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    CredentialName, EndReason, Group, LeaseId, LeaseInfo, Member, Name, Page, Rejection, Token,
-    TokenDigest,
+    CredentialName, EndReason, Group, LeaseEpoch, LeaseId, LeaseInfo, Member, Name, Page,
+    Rejection, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -48,34 +48,35 @@ const ENDED_BYTES_MAX: usize = 4 << 20;
 ///   keep-alive uses the tokens and the digest to report lost entries, without reading any entry.
 /// - `ended_at` is the inverse of `ended`, and no live lease is in either. Every replica forgets
 ///   the same leases first, and so rejects a command for the same reason.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Leases {
-    live: PackedMap<LeaseId, Lease>,
+    pub live: PackedMap<LeaseId, Lease>,
     /// The ids of the live leases, by number.
-    ids: PackedMap<u64, LeaseId>,
+    pub ids: PackedMap<u64, LeaseId>,
     /// The bindings, as pairs of a lease number and an entry's key. A `None` key is never stored.
     /// It sorts before all keys of a lease, and so serves as the start of a range.
-    #[serde(with = "super::packed::keys")]
-    bound: PackedMap<(u64, Option<Key>), ()>,
+    pub bound: PackedMap<(u64, Option<Key>), ()>,
     /// The lease number of each bound entry, by the entry's fencing token.
-    tokens: PackedMap<u64, u64>,
+    pub tokens: PackedMap<u64, u64>,
     /// Ended leases, with the revision at which each ended.
-    ended: PackedMap<LeaseId, u64>,
+    pub ended: PackedMap<LeaseId, u64>,
     /// The ids of the ended leases by the revision at which each ended, and so oldest first.
-    ended_at: PackedMap<u64, LeaseId>,
+    pub ended_at: PackedMap<u64, LeaseId>,
     pub ending: EndingLeases,
 }
 
 /// A live lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lease {
+pub struct Lease {
     pub number: u64,
     pub ttl_ms: u64,
     pub credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
-    entries: u64,
+    pub entries: u64,
     /// The digest of those entries' fencing tokens.
-    digest: TokenDigest,
+    pub digest: TokenDigest,
+    /// The highest epoch of any write under the lease (protocol C6).
+    pub epoch: u64,
 }
 
 impl Lease {
@@ -96,8 +97,8 @@ impl Lease {
 }
 
 /// The key of an entry that is bound to a lease.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Key {
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
     Name(Name),
     Member(Group, Member),
 }
@@ -138,8 +139,24 @@ impl PackedKey for (u64, Option<Key>) {
 }
 
 /// Ended leases that still have entries to release, by number, with the reason why each ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EndingLeases(PackedMap<u64, (LeaseId, EndReason)>);
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EndingLeases(pub(super) PackedMap<u64, (LeaseId, LeaseEnd)>);
+
+/// The reason why a lease has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseEnd {
+    Expired,
+    Revoked,
+}
+
+impl From<LeaseEnd> for EndReason {
+    fn from(end: LeaseEnd) -> Self {
+        match end {
+            LeaseEnd::Expired => Self::LeaseExpired,
+            LeaseEnd::Revoked => Self::LeaseRevoked,
+        }
+    }
+}
 
 impl EndingLeases {
     pub fn is_empty(&self) -> bool {
@@ -157,11 +174,11 @@ impl EndingLeases {
     }
 
     pub(super) fn reason(&self, number: u64) -> Option<EndReason> {
-        self.0.get(&number).map(|(_, reason)| reason)
+        self.0.get(&number).map(|(_, end)| end.into())
     }
 
-    pub(super) fn insert(&mut self, number: u64, id: LeaseId, reason: EndReason) {
-        self.0.insert(&number, &(id, reason));
+    pub(super) fn insert(&mut self, number: u64, id: LeaseId, end: LeaseEnd) {
+        self.0.insert(&number, &(id, end));
     }
 
     pub(super) fn remove(&mut self, number: u64) {
@@ -278,6 +295,31 @@ impl Leases {
         }
     }
 
+    /// Records the epoch of a write by the credential `by`, or rejects the write. From then on, no
+    /// attempt that the client has abandoned before can be applied (protocol C6).
+    pub fn record_epoch(
+        &mut self,
+        write: &LeaseEpoch,
+        by: Option<&CredentialName>,
+    ) -> Result<(), Rejection> {
+        let lease = match self.live.get(&write.lease) {
+            Some(lease) if lease.number <= write.incarnation => lease,
+            // A live lease has only inherited the id of the one that the client means.
+            _ => return Err(self.rejection(&write.lease).unwrap_or(Rejection::LeaseExpired)),
+        };
+
+        if !lease.may_change(by) {
+            return Err(Rejection::LeaseForeign);
+        }
+        if write.epoch < lease.epoch {
+            return Err(Rejection::EpochStale { epoch: lease.epoch });
+        }
+        if write.epoch > lease.epoch {
+            self.live.insert(&write.lease, &Lease { epoch: write.epoch, ..lease });
+        }
+        Ok(())
+    }
+
     /// Binds a grant to its lease, if it has one. The lease must be live.
     pub fn bind(&mut self, grant: &Grant, key: Key) {
         let Some(id) = &grant.lease else { return };
@@ -330,8 +372,8 @@ impl Leases {
             self.ended_at.remove(&ended_revision);
         }
 
-        let lease =
-            Lease { number, ttl_ms, credential, entries: 0, digest: TokenDigest::default() };
+        let digest = TokenDigest::default();
+        let lease = Lease { number, ttl_ms, credential, entries: 0, digest, epoch: 0 };
         self.ids.insert(&number, &id);
         self.live.insert(&id, &lease);
         debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
@@ -379,9 +421,9 @@ impl Leases {
 
     /// Unbinds this entry if it belongs to an ending lease, and returns why that lease ended.
     pub fn unbind_from_ending(&mut self, key: &Key) -> Option<EndReason> {
-        for (number, (_, reason)) in self.ending.0.iter() {
+        for (number, (_, end)) in self.ending.0.iter() {
             if self.bound.remove(&(number, Some(key.clone()))).is_some() {
-                return Some(reason);
+                return Some(end.into());
             }
         }
         None
@@ -419,10 +461,7 @@ impl Leases {
     /// live lease has counted its bindings.
     fn check_bindings(&self) -> Result<(), &'static str> {
         let mut counts = BTreeMap::<u64, u64>::new();
-        for ((number, key), ()) in self.bound.iter() {
-            if key.is_none() {
-                return Err("a lease has a binding without a key");
-            }
+        for ((number, _), ()) in self.bound.iter() {
             *counts.entry(number).or_default() += 1;
         }
 
@@ -475,7 +514,7 @@ mod tests {
     #[test]
     fn t2_an_ending_lease_cannot_have_the_number_of_a_later_or_a_live_lease() {
         let mut leases = Leases::default();
-        leases.ending.0.insert(&2, &("ending".parse().unwrap(), EndReason::LeaseRevoked));
+        leases.ending.0.insert(&2, &("ending".parse().unwrap(), LeaseEnd::Revoked));
         assert_eq!(leases.check(3), Ok(()));
         assert!(leases.check(1).is_err());
 

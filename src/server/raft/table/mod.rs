@@ -22,6 +22,7 @@
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
 //! - [`charges`]: how much memory each credential uses
 //! - [`queries`]: read-only queries
+//! - [`sections`]: the table as plain rows, for snapshots
 //! - [`packed`], [`rows`]: the maps that hold all this, and that make a clone of the table O(1)
 
 mod charges;
@@ -32,6 +33,7 @@ mod names;
 mod packed;
 mod queries;
 mod rows;
+mod sections;
 
 #[cfg(test)]
 mod tests;
@@ -39,7 +41,7 @@ mod tests;
 use charges::{Charges, with_overhead};
 use groups::Groups;
 use lease_commands::Release;
-use leases::{Key, Leases};
+use leases::Leases;
 use packed::PackedMap;
 use quorate_api::{
     Action, Change, ChangeSet, Command, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name, NodeId,
@@ -47,10 +49,11 @@ use quorate_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::log_command::{CommandResult, LogCommand};
+use super::log_command::{CommandResult, LogCommand, Write};
 
 pub use charges::GROWTH_FACTOR_MAX;
-pub use leases::LeaseFacts;
+pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
+pub use sections::{Row, Section, TableBuilder};
 
 /// The highest revision of a valid table, so that later revisions cannot overflow.
 const REVISION_MAX: u64 = 1 << 63;
@@ -74,8 +77,7 @@ const CHECKED_LEN_MAX: usize = 512;
 ///   lease.
 /// - A group exists only while it has members.
 /// - The invariants of [`Leases`] and [`Charges`] hold.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredTable")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     /// The revision of the last change, or 0 before the first.
     revision: u64,
@@ -83,42 +85,25 @@ pub struct Table {
     groups: Groups,
     leases: Leases,
     /// The memory use of each credential, which is derived from the other fields.
-    #[serde(skip)]
     charges: Charges,
-}
-
-/// The fields of a [`Table`] that a snapshot has. The charges are recomputed from them.
-#[derive(Deserialize)]
-struct StoredTable {
-    revision: u64,
-    names: PackedMap<Name, (Owner, Grant)>,
-    groups: Groups,
-    leases: Leases,
-}
-
-impl From<StoredTable> for Table {
-    fn from(StoredTable { revision, names, groups, leases }: StoredTable) -> Self {
-        let table = Self { revision, names, groups, leases, charges: Charges::default() };
-        Self { charges: table.recompute_charges(), ..table }
-    }
 }
 
 /// The stored form of an entry, without its key and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Grant {
-    meta: Meta,
-    lease: Option<LeaseId>,
+pub struct Grant {
+    pub meta: Meta,
+    pub lease: Option<LeaseId>,
     /// The fencing token, which is the revision that created the grant.
-    token: u64,
+    pub token: u64,
     /// If the previous owner handed the name over, that owner's fencing token. A retry of the
     /// handover still presents it.
-    superseded: Option<u64>,
+    pub superseded: Option<u64>,
     /// The revision of the last change.
-    changed: u64,
+    pub changed: u64,
     /// The node and the time of the command that created the grant. They are part of the command,
     /// so that all replicas store the same values.
-    node: NodeId,
-    since: UnixMillis,
+    pub node: NodeId,
+    pub since: UnixMillis,
 }
 
 impl Grant {
@@ -207,7 +192,22 @@ impl Table {
         let revision_before = self.revision;
         let change_sets_before = events.change_sets.len();
 
-        let results = self.dispatch_log_command(log_command, events);
+        let mut results = Vec::with_capacity(log_command.commands().count());
+        match log_command {
+            LogCommand::Writes(writes) => {
+                for write in writes {
+                    self.apply_write(write, &mut results, events);
+                }
+            }
+            LogCommand::Expire { leases } => {
+                for number in leases {
+                    self.expire(*number, events);
+                }
+            }
+            LogCommand::Release { lease, entries_max } => {
+                self.release_entries(*lease, *entries_max, events);
+            }
+        }
 
         if cfg!(debug_assertions) {
             let change_sets_added = events.change_sets.len() - change_sets_before;
@@ -216,75 +216,61 @@ impl Table {
         results
     }
 
-    /// Passes a log command to the code for its variant.
-    fn dispatch_log_command(
+    /// Applies the commands of a write in order. Each succeeds or fails separately.
+    fn apply_write(
         &mut self,
-        log_command: &LogCommand,
+        write: &Write,
+        results: &mut Vec<CommandResult>,
         events: &mut Events,
-    ) -> Vec<CommandResult> {
-        match log_command {
-            LogCommand::Command(_)
-            | LogCommand::Batch(_)
-            | LogCommand::CommandBy { .. }
-            | LogCommand::BatchBy { .. }
-            | LogCommand::StrictBatch { .. } => self.apply_client_commands(log_command, events),
+    ) {
+        // The epoch is recorded even if every command is rejected. Otherwise the client could be
+        // told that a name is taken, and an abandoned attempt could still be granted it later.
+        let fenced = match &write.epoch {
+            Some(epoch) => self.leases.record_epoch(epoch, write.by.as_ref()).err(),
+            None => None,
+        };
 
-            // Tests of upgrades use this variant. It behaves like `Command`.
-            LogCommand::CommandOfNextVersion(..) => {
-                tracing::debug!("a step of the next version is applied");
-                self.apply_client_commands(log_command, events)
-            }
-
-            // This variant is for large leases, whose entries are left to `Release` log commands.
-            LogCommand::Revoke { lease, by } => {
-                let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
-                vec![CommandResult { outcome, revision: self.revision }]
-            }
-
-            // The leader itself proposes `Expire` and `Release`, so no client waits for a result.
-            LogCommand::Expire { leases } => {
-                for number in leases {
-                    self.expire(*number, events);
+        for command in &write.commands {
+            let outcome = match (&fenced, &command.action) {
+                // Deleting what has gone with its lease still succeeds, and changes nothing.
+                (Some(Rejection::LeaseExpired), Action::RevokeLease { .. }) => {
+                    Outcome::Ended(DeleteOutcome::Before)
                 }
-                Vec::new()
-            }
+                (Some(Rejection::LeaseExpired | Rejection::LeaseUnknown), action)
+                    if self.deletes_nothing(action) =>
+                {
+                    self.apply(command, events)
+                }
+                (Some(rejection), _) => Outcome::Rejected(rejection.clone()),
 
-            LogCommand::Release { lease, entries_max } => {
-                self.release_entries(*lease, *entries_max, events);
-                Vec::new()
-            }
-        }
-    }
-
-    /// Applies the client commands of a log command in order. Each succeeds or fails separately.
-    fn apply_client_commands(
-        &mut self,
-        log_command: &LogCommand,
-        events: &mut Events,
-    ) -> Vec<CommandResult> {
-        let commands = log_command.commands();
-        let mut results = Vec::with_capacity(commands.len());
-        for command in commands {
-            let outcome = match self.check_lease_rules(log_command, command) {
-                Ok(()) => self.apply(command, events),
-                Err(rejection) => Outcome::Rejected(rejection),
+                (None, Action::RevokeLease { lease, by }) if write.defers_release => {
+                    self.revoke_lease(lease, by.as_ref(), Release::Later, events)
+                }
+                (None, action) => match self.check_lease_rules(write, action) {
+                    Ok(()) => self.apply(command, events),
+                    Err(rejection) => Outcome::Rejected(rejection),
+                },
             };
             results.push(CommandResult { outcome, revision: self.revision });
         }
-        results
     }
 
-    /// Checks the rules about leases that depend on which log command contains the command.
-    fn check_lease_rules(
-        &self,
-        log_command: &LogCommand,
-        command: &Command,
-    ) -> Result<(), Rejection> {
+    /// Returns whether an action is a delete whose grant does not exist.
+    fn deletes_nothing(&self, action: &Action) -> bool {
+        let (current, token) = match action {
+            Action::Unregister { name, token } => (self.name(name), token),
+            Action::Leave { group, member, token } => (self.member(group, member), token),
+            _ => return false,
+        };
+        current.is_none_or(|entry| token.is_some_and(|token| token != entry.token))
+    }
+
+    /// Checks the rules about leases that depend on the write that contains the action.
+    fn check_lease_rules(&self, write: &Write, action: &Action) -> Result<(), Rejection> {
         // A join without a lease would detach a leased member from its lease, and the member would
-        // outlive its holder. Only a strict batch rejects that, because the other variants must
-        // keep the meaning that they have in old logs.
-        if let LogCommand::StrictBatch { .. } = log_command
-            && let Action::Join { group, member, lease: None, .. } = &command.action
+        // outlive its holder.
+        if !write.detaches_members
+            && let Action::Join { group, member, lease: None, .. } = action
             && let Some(current) = self.member(group, member)
             && current.lease.is_some()
         {
@@ -293,8 +279,8 @@ impl Table {
 
         // A client may bind entries only to the live leases of its own credential, which are the
         // leases that it may renew.
-        if let Some(credential) = log_command.credential()
-            && let Some(lease) = command.action.lease_bound_to()
+        if let Some(credential) = &write.by
+            && let Some(lease) = action.lease_bound_to()
         {
             self.renewable(lease, Some(credential))?;
         }

@@ -13,7 +13,8 @@
 //! member "a" of group "db"   d b 0 a
 //! ```
 //!
-//! The file has the map, then its serde support for snapshots, and last the encodings of the keys.
+//! These encodings exist only in memory, so they may change freely. The file has the map, then its
+//! builder, and last the encodings of the keys.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,9 +22,8 @@ use std::marker::PhantomData;
 use std::ops::Bound;
 
 use quorate_api::{Group, LeaseId, Member, Name, Page, committed};
-use serde::de::{DeserializeOwned, DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
-use serde::ser::{SerializeMap, SerializeSeq};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::rows::{Rows, RowsBuilder};
 
@@ -141,26 +141,6 @@ impl<K: PackedKey + fmt::Debug, V: Serialize + DeserializeOwned + fmt::Debug> fm
     }
 }
 
-impl<K: PackedKey + Serialize, V: Serialize + DeserializeOwned> Serialize for PackedMap<K, V> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.len()))?;
-        for (key, value) in self.iter() {
-            map.serialize_entry(&key, &value)?;
-        }
-        map.end()
-    }
-}
-
-impl<'de, K: PackedKey + Deserialize<'de>, V: Serialize + DeserializeOwned> Deserialize<'de>
-    for PackedMap<K, V>
-{
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut map = PackedBuilder::default();
-        EntryReader::new(|key: K, value| map.push(&key, &value)).deserialize(deserializer)?;
-        Ok(map.finish())
-    }
-}
-
 /// A builder of a map from entries in the order of their keys, as a snapshot has them.
 pub struct PackedBuilder<K, V> {
     rows: RowsBuilder,
@@ -185,100 +165,6 @@ impl<K: PackedKey, V: Serialize> PackedBuilder<K, V> {
 impl<K, V> Default for PackedBuilder<K, V> {
     fn default() -> Self {
         Self { rows: RowsBuilder::default(), buffer: Vec::new(), types: PhantomData }
-    }
-}
-
-/// A serde visitor that passes each entry of an encoded map to `accept`, which returns false if the
-/// entry is out of order. No memory is reserved in advance, because the map's length is untrusted.
-pub struct EntryReader<K, V, F> {
-    accept: F,
-    types: PhantomData<fn(K, V)>,
-}
-
-impl<K, V, F: FnMut(K, V) -> bool> EntryReader<K, V, F> {
-    pub fn new(accept: F) -> Self {
-        Self { accept, types: PhantomData }
-    }
-}
-
-impl<'de, K, V, F> DeserializeSeed<'de> for EntryReader<K, V, F>
-where
-    K: Deserialize<'de>,
-    V: Deserialize<'de>,
-    F: FnMut(K, V) -> bool,
-{
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_map(self)
-    }
-}
-
-impl<'de, K, V, F> Visitor<'de> for EntryReader<K, V, F>
-where
-    K: Deserialize<'de>,
-    V: Deserialize<'de>,
-    F: FnMut(K, V) -> bool,
-{
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("entries in the order of their keys")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<(), A::Error> {
-        while let Some((key, value)) = entries.next_entry()? {
-            let is_accepted = (self.accept)(key, value);
-            if !is_accepted {
-                return Err(A::Error::custom("an entry is out of order"));
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A serde adapter that stores a map without values as a list of its keys.
-pub mod keys {
-    use super::*;
-
-    pub fn serialize<K: PackedKey + Serialize, S: Serializer>(
-        map: &PackedMap<K, ()>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let mut list = serializer.serialize_seq(Some(map.len()))?;
-        for (key, ()) in map.iter() {
-            list.serialize_element(&key)?;
-        }
-        list.end()
-    }
-
-    pub fn deserialize<'de, K, D>(deserializer: D) -> Result<PackedMap<K, ()>, D::Error>
-    where
-        K: PackedKey + Deserialize<'de>,
-        D: Deserializer<'de>,
-    {
-        deserializer.deserialize_seq(KeysVisitor(PhantomData))
-    }
-
-    struct KeysVisitor<K>(PhantomData<fn() -> K>);
-
-    impl<'de, K: PackedKey + Deserialize<'de>> Visitor<'de> for KeysVisitor<K> {
-        type Value = PackedMap<K, ()>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("keys in their order")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-            let mut map = PackedBuilder::default();
-            while let Some(key) = list.next_element()? {
-                let is_in_order = map.push(&key, &());
-                if !is_in_order {
-                    return Err(A::Error::custom("a key is out of order"));
-                }
-            }
-            Ok(map.finish())
-        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! The fields of a case have different values, so that two fields cannot change places unnoticed.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
 
@@ -18,8 +19,8 @@ use openraft::raft::{
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_api::{
     Action, ApToken, Command, Condition, ConflictRecord, Contender, DeleteOutcome, EndReason,
-    Entry, FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Rejection, Revision,
-    Role, Token, UnixMillis,
+    Entry, FailureReason, HiddenOwner, Holder, KeepAliveReply, LeaseEpoch, Meta, Outcome,
+    Rejection, Revision, Role, Token, UnixMillis,
 };
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
@@ -28,9 +29,11 @@ use test_support::temporary;
 use super::log_helpers::{all, close, open, open_with};
 use crate::cluster::{ClusterMember, MembershipOutcome, MembershipRejection};
 use crate::env::system_disk::SystemDisk;
-use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
-use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::{LOG_COMMAND_VERSION, Proposal};
+use crate::net::identity::PROTOCOL_VERSION;
+use crate::raft::formats::v3::types::{Freeze, Frozen, Thaw};
+use crate::raft::formats::{v3, v4};
+use crate::raft::log_command::{CommandResult, LogCommand, Write};
+use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -42,7 +45,7 @@ use crate::raft::storage::log::gap_check::{GapCheck, LogEnd};
 use crate::raft::storage::log::layout::{DATA_FORMAT, WAL_GENERATION};
 use crate::raft::storage::log::wal::Wal;
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
+use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::registry::{CommandFailure, KeepAlive};
@@ -77,9 +80,9 @@ fn create_lease(lease: &str) -> Action {
     }
 }
 
-/// Returns the proposal of an ordinary registration.
+/// Returns the proposal of an ordinary registration. The formats around it treat it as bytes.
 fn proposal() -> Proposal {
-    Proposal::encode(&LogCommand::Command(command(register("billing", "a", None)))).unwrap()
+    Proposal::encode(&vec![command(register("billing", "a", None))].into(), v3::VERSION).unwrap()
 }
 
 /// Returns a membership during a change, with a learner.
@@ -119,6 +122,19 @@ fn snapshot_meta() -> SnapshotMeta {
     }
 }
 
+/// Returns the revocation of a large lease.
+fn revoke_later(lease: &str, by: Option<&str>) -> LogCommand {
+    let action = Action::RevokeLease { lease: text(lease), by: by.map(text) };
+    let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
+    Write { commands, defers_release: true, ..Write::default() }.into()
+}
+
+/// Returns a write under the lease w1 that has an epoch.
+fn with_epoch(action: Action) -> Write {
+    let epoch = LeaseEpoch { lease: text("w1"), incarnation: 2, epoch: 5 };
+    Write::new(vec![command(action)], Some(&text("team")), Some(epoch))
+}
+
 /// Returns a table with something in each of its parts.
 fn table() -> Table {
     let commands = [
@@ -134,12 +150,9 @@ fn table() -> Table {
         register("unreleased", "e", Some("w2")),
     ];
 
-    // `Revoke` ends lease w2 without releasing its entry, so the table has a lease that is ending.
+    // This ends lease w2 without releasing its entry, so the table has a lease that is ending.
     let mut table = Table::default();
-    for log_command in [
-        LogCommand::Batch(commands.map(command).to_vec()),
-        LogCommand::Revoke { lease: text("w2"), by: None },
-    ] {
+    for log_command in [commands.map(command).to_vec().into(), revoke_later("w2", None)] {
         table.apply_log_command(&log_command, &mut Events::default());
     }
 
@@ -151,68 +164,46 @@ fn snapshot_content() -> SnapshotContent {
     SnapshotContent { table: table(), removed: [8, 9].into() }
 }
 
-/// Encodes a snapshot, and joins its pieces.
-fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    snapshot_format::encode(content, &mut |piece| std::io::Write::write_all(&mut bytes, &piece))
-        .unwrap();
-    bytes
+/// Adds values in their frozen encoding of version 3.
+fn add_frozen<T: Debug + Frozen>(golden: &mut Golden, cases: Vec<(&'static str, T)>) {
+    let encode = |value: &T| postcard::to_stdvec(&Freeze(value)).unwrap();
+    golden.values(cases, encode, |bytes| postcard::from_bytes(bytes).ok().map(|Thaw(it)| it));
+}
+
+fn add_log_commands(golden: &mut Golden, version: u16, cases: Vec<(&'static str, LogCommand)>) {
+    // The cluster version that each log command requires is part of the format (protocol V2).
+    let encode = |log_command: &LogCommand| {
+        let proposal = Proposal::encode(log_command, version).unwrap();
+        assert_eq!(proposal.version(), version);
+        proposal.bytes().to_vec()
+    };
+    let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
+    golden.values(cases, encode, decode);
 }
 
 #[test]
-fn steps_have_their_golden_bytes() {
-    let mut golden = Golden::new("cp/step", "LOG_COMMAND_VERSION", LOG_COMMAND_VERSION);
-    let one = || command(join("m", None));
-    let other = || command(register("billing", "a", None));
-
-    let steps = variants!(LogCommand {
-        Command => LogCommand::Command(one()),
-        Batch => LogCommand::Batch(vec![one(), other()]),
-        CommandBy => LogCommand::CommandBy { by: text("team"), command: one() },
-        BatchBy => LogCommand::BatchBy { by: text("team"), commands: vec![one(), other()] },
-        Revoke => LogCommand::Revoke { lease: text("w1"), by: Some(text("team")) },
-        Expire => LogCommand::Expire { leases: vec![5, 300] },
-        Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
-        CommandOfNextVersion => LogCommand::CommandOfNextVersion(NextVersion, one()),
-        StrictBatch =>
-            LogCommand::StrictBatch { by: Some(text("team")), commands: vec![one(), other()] },
-    });
-
-    // The cluster version that each log command requires is part of the format (protocol V2).
-    let versions = steps
-        .iter()
-        .map(|(_, log_command)| Proposal::encode(log_command).unwrap().version())
-        .collect::<Vec<_>>();
-    assert_eq!(versions, [3, 3, 3, 3, 3, 3, 3, PROTOCOL_VERSION + 1, 3]);
-
-    let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
-    golden.values(
-        steps,
-        |log_command| Proposal::encode(log_command).unwrap().bytes().to_vec(),
-        decode,
-    );
+fn steps_of_version_3_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/step", "cluster version", v3::log::FORMAT);
+    let write = |by: Option<&str>, len, detaches_members| {
+        let commands = [join("m", None), register("billing", "a", None)].map(command);
+        let commands = commands[..len].to_vec();
+        Write { commands, by: by.map(text), detaches_members, ..Write::default() }.into()
+    };
+    let steps = vec![
+        ("LogCommand::Command", write(None, 1, true)),
+        ("LogCommand::Batch", write(None, 2, true)),
+        ("LogCommand::CommandBy", write(Some("team"), 1, true)),
+        ("LogCommand::BatchBy", write(Some("team"), 2, true)),
+        ("LogCommand::Revoke", revoke_later("w1", Some("team"))),
+        ("LogCommand::Expire", LogCommand::Expire { leases: vec![5, 300] }),
+        ("LogCommand::Release", LogCommand::Release { lease: 5, entries_max: 10_000 }),
+        ("LogCommand::StrictBatch", write(Some("team"), 2, false)),
+    ];
+    add_log_commands(&mut golden, v3::VERSION, steps);
 
     // The enums inside a command have golden bytes for each of their variants too.
-    let actions = variants!(Action {
-        Register => register("billing", "a", Some("w1")),
-        Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
-        Join => join("m", Some("w1")),
-        Leave =>
-            Action::Leave { group: text("workers"), member: text("m"), token: Some(Token::Cp(6)) },
-        CreateLease => create_lease("w1"),
-        RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
-    });
-    golden.parts(actions);
-
-    let conditions = variants!(Condition {
-        Free => Condition::Free,
-        Takeover => Condition::Takeover,
-        Token => Condition::Token(Token::Cp(6)),
-        Unchanged => Condition::Unchanged(Revision::Cp(7)),
-        Present => Condition::Present,
-        Absent => Condition::Absent,
-    });
-    golden.parts(conditions);
+    add_frozen(&mut golden, actions());
+    add_frozen(&mut golden, conditions());
 
     let of_ap = ApToken { hlc: 1, node: 2, run: 3, number: 4 };
     golden.parts(variants!(Token { Cp => Token::Cp(6), Ap => Token::Ap(of_ap) }));
@@ -221,9 +212,84 @@ fn steps_have_their_golden_bytes() {
     golden.check();
 }
 
+fn actions() -> Vec<(&'static str, Action)> {
+    variants!(Action {
+        Register => register("billing", "a", Some("w1")),
+        Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
+        Join => join("m", Some("w1")),
+        Leave =>
+            Action::Leave { group: text("workers"), member: text("m"), token: Some(Token::Cp(6)) },
+        CreateLease => create_lease("w1"),
+        RevokeLease => Action::RevokeLease { lease: text("w1"), by: Some(text("team")) },
+    })
+}
+
+fn conditions() -> Vec<(&'static str, Condition)> {
+    variants!(Condition {
+        Free => Condition::Free,
+        Takeover => Condition::Takeover,
+        Token => Condition::Token(Token::Cp(6)),
+        Unchanged => Condition::Unchanged(Revision::Cp(7)),
+        Present => Condition::Present,
+        Absent => Condition::Absent,
+    })
+}
+
+#[test]
+fn steps_of_version_4_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/step", "cluster version", v4::log::FORMAT);
+    let batch = Write::new([join("m", None), join("n", None)].map(command).to_vec(), None, None);
+    let mut steps = variants!(LogCommand {
+        Writes => LogCommand::Writes(vec![with_epoch(join("m", Some("w1"))), batch]),
+        Expire => LogCommand::Expire { leases: vec![5, 300] },
+        Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
+    });
+    steps.push(("a large revocation", revoke_later("w1", Some("team"))));
+
+    let conditional = |(label, it)| (label, register("billing", "a", None).with_condition(it));
+    let actions = actions().into_iter().chain(conditions().into_iter().map(conditional));
+    steps.extend(actions.map(|(label, action)| (label, vec![command(action)].into())));
+    add_log_commands(&mut golden, v4::VERSION, steps);
+    golden.check();
+}
+
+/// A later release must be able to add optional fields, and to read the records that lack them.
+#[test]
+fn a_record_of_version_4_may_have_further_fields() {
+    let release = LogCommand::Release { lease: 5, entries_max: 7 };
+    let mut bytes = Proposal::encode(&release, v4::VERSION).unwrap().bytes().to_vec();
+    assert_eq!(bytes[4..], [0x83, 2, 5, 7], "an array of the variant and two fields");
+
+    bytes[4] += 1;
+    bytes.extend(b"\x63new");
+    assert_eq!(Proposal::from_bytes(bytes.into()).decode(), Ok(release));
+}
+
+/// Version 4 has all messages of version 3, and differs only in the results of a write.
+#[test]
+fn results_of_version_4_have_their_golden_bytes() {
+    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    let rejections = rejections().into_iter().map(|(label, it)| (label, Outcome::Rejected(it)));
+    let member = Entry { holder: Holder::Member(text("workers"), text("m")), ..entry() };
+    let cases = outcomes(None)
+        .into_iter()
+        .chain(rejections)
+        .chain([("a member", Outcome::Held { entry: member })])
+        .map(|(label, outcome)| (label, vec![CommandResult { outcome, revision: 8 }]));
+
+    let encode = |results: &Vec<CommandResult>| {
+        forward::encode_results(&[Ok(ForwardReply::AppliedV4(results.clone()))]).to_vec()
+    };
+    golden.values(cases, encode, |bytes| match forward::decode_results(bytes)?.pop()? {
+        Ok(ForwardReply::Applied(results)) => Some(results),
+        _ => None,
+    });
+    golden.check();
+}
+
 #[test]
 fn messages_have_their_golden_bytes() {
-    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
+    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", v3::VERSION);
     add_raft_requests(&mut golden);
     add_raft_responses(&mut golden);
     add_forwarded_requests(&mut golden);
@@ -263,7 +329,7 @@ fn add_raft_requests(golden: &mut Golden) {
             LeaderReport { has_majority: true, stalls_ms: [(3, 900)].into() },
         ),
         Other => RaftRequest::Other(SmallRequest::Vote(first_candidacy)),
-        Piece => RaftRequest::Piece(encode_snapshot(&SnapshotContent::default()).into()),
+        Piece => RaftRequest::Piece(snapshot_format::encode_to_vec(&SnapshotContent::default(), v3::VERSION).into()),
     });
     requests.push(("a later entry", append(Some(id(5, 1)), log_entries().split_off(2))));
     requests.push(("a commit index alone", append(Some(id(7, 300)), Vec::new())));
@@ -367,10 +433,8 @@ fn add_forwarded_requests(golden: &mut Golden) {
         unconfirmed: vec![Token::Cp(3)],
         lost: vec![lost],
     };
-    let applied = table().apply_log_command(
-        &LogCommand::Command(command(create_lease("w3"))),
-        &mut Events::default(),
-    );
+    let applied = table()
+        .apply_log_command(&vec![command(create_lease("w3"))].into(), &mut Events::default());
 
     let mut replies = variants!(ForwardReply {
         Applied => ForwardReply::Applied(applied),
@@ -381,7 +445,9 @@ fn add_forwarded_requests(golden: &mut Golden) {
             revision: 8,
         },
         Lease => ForwardReply::Lease { index: 300, left_ms: Some(4_000) },
+        AppliedV4 => ForwardReply::AppliedV4(Vec::new()),
     });
+    replies.retain(|(_, reply)| !matches!(reply, ForwardReply::AppliedV4(_)));
     replies.push((
         "a refused transfer",
         ForwardReply::LeadDecided(Err(MembershipRejection::UnderWay)),
@@ -402,9 +468,8 @@ fn add_forwarded_requests(golden: &mut Golden) {
     );
 }
 
-/// Adds the outcomes of a command, which are part of the reply to a forwarded command.
-fn add_outcomes(golden: &mut Golden) {
-    let entry = || Entry {
+fn entry() -> Entry {
+    Entry {
         holder: Holder::Owner(text("billing"), text("a")),
         meta: text(r#"{"port":80}"#),
         lease: Some(text("w1")),
@@ -413,20 +478,22 @@ fn add_outcomes(golden: &mut Golden) {
         node: 3,
         since: UnixMillis(9),
         hidden: false,
-    };
+    }
+}
 
-    let hides = Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) });
-    let outcomes = variants!(Outcome {
+fn outcomes(hides: Option<HiddenOwner>) -> Vec<(&'static str, Outcome)> {
+    variants!(Outcome {
         Granted => Outcome::Granted { entry: entry(), hides },
         Held => Outcome::Held { entry: entry() },
         Ended => Outcome::Ended(DeleteOutcome::Before),
         LeaseCreated => Outcome::LeaseCreated { lease: text("w1"), ttl_ms: 5_000 },
         LeaseHeld => Outcome::LeaseHeld { lease: text("w1"), ttl_ms: 5_000 },
         Rejected => Outcome::Rejected(Rejection::NotFound),
-    });
-    golden.parts(outcomes);
+    })
+}
 
-    let rejections = variants!(Rejection {
+fn rejections() -> Vec<(&'static str, Rejection)> {
+    variants!(Rejection {
         NameTaken => Rejection::NameTaken { current: entry() },
         NotFound => Rejection::NotFound,
         TokenStale => Rejection::TokenStale { current: Some(entry()) },
@@ -437,8 +504,16 @@ fn add_outcomes(golden: &mut Golden) {
         LeaseTaken => Rejection::LeaseTaken,
         LeaseForeign => Rejection::LeaseForeign,
         MemberLeased => Rejection::MemberLeased { current: entry() },
-    });
-    golden.parts(rejections);
+        EpochStale => Rejection::EpochStale { epoch: 5 },
+    })
+}
+
+/// Adds the outcomes of a command, which are part of the reply to a forwarded command.
+fn add_outcomes(golden: &mut Golden) {
+    add_frozen(golden, outcomes(Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) })));
+    let mut rejections = rejections();
+    rejections.retain(|(_, rejection)| !matches!(rejection, Rejection::EpochStale { .. }));
+    add_frozen(golden, rejections);
 
     let member = Holder::Member(text("workers"), text("m"));
     golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
@@ -459,7 +534,7 @@ fn add_failures(golden: &mut Golden) {
         NotLeader => FailureReason::NotLeader { leader: Some(3) },
         Internal => FailureReason::Internal("why".to_owned()),
     });
-    golden.parts(reasons);
+    add_frozen(golden, reasons);
 }
 
 fn add_membership_results(golden: &mut Golden) {
@@ -492,33 +567,46 @@ fn add_membership_results(golden: &mut Golden) {
 
 #[test]
 fn snapshots_and_backups_have_their_golden_bytes() {
-    let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", SNAPSHOT_VERSION);
-    let contents =
-        [("an empty table", SnapshotContent::default()), ("a table", snapshot_content())];
-    golden.values(contents, encode_snapshot, |bytes| {
-        snapshot_format::decode(std::iter::once(Ok(bytes))).ok()
-    });
+    for version in [v3::VERSION, v4::VERSION] {
+        let mut content = snapshot_content();
+        if version >= v4::VERSION {
+            let unchanged = with_epoch(join("m", Some("w1"))).into();
+            content.table.apply_log_command(&unchanged, &mut Events::default());
+            assert_ne!(content.table, table(), "the epoch is recorded");
+        }
+        let table = content.table.clone();
 
-    let reasons = variants!(EndReason {
-        Given => EndReason::Given,
-        LeaseExpired => EndReason::LeaseExpired,
-        LeaseRevoked => EndReason::LeaseRevoked,
-        Conflict => EndReason::Conflict { winner: Token::Cp(6) },
-    });
-    golden.parts(reasons);
-    golden.check();
+        let format = snapshot_format::format_at(version);
+        let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", format);
+        golden.values(
+            [("an empty table", SnapshotContent::default()), ("a table", content)],
+            |content| snapshot_format::encode_to_vec(content, version),
+            |bytes| snapshot_format::decode_slice(bytes).ok(),
+        );
+        if version == v3::VERSION {
+            let reasons = variants!(EndReason {
+                Given => EndReason::Given,
+                LeaseExpired => EndReason::LeaseExpired,
+                LeaseRevoked => EndReason::LeaseRevoked,
+                Conflict => EndReason::Conflict { winner: Token::Cp(6) },
+            });
+            add_frozen(&mut golden, reasons);
+        }
+        golden.check();
 
-    // The backup is a golden file of its own, which must also be readable.
-    let mut written = Vec::new();
-    let draft = BackupDraft::new("0.1.0", "blue", table(), 7, UnixMillis(9)).unwrap();
-    draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
+        // The backup is a golden file of its own, which must also be readable.
+        let mut written = Vec::new();
+        let draft =
+            BackupDraft::new("0.1.0", "blue", version, table.clone(), 7, UnixMillis(9)).unwrap();
+        draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
 
-    let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
-    assert_eq!(
-        (&*head.release, &*head.cluster, head.term, head.taken_at),
-        ("0.1.0", "blue", 7, UnixMillis(9))
-    );
-    assert_eq!((head.revision, read), (10, table()));
+        let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
+        assert_eq!(
+            (&*head.release, &*head.cluster, head.term, head.taken_at),
+            ("0.1.0", "blue", 7, UnixMillis(9))
+        );
+        assert_eq!((head.revision, read), (10, table));
+    }
 }
 
 /// Writes a data directory, copies its golden bytes to a second one, and opens that.
@@ -622,8 +710,12 @@ fn key_text(key: &[u8]) -> String {
 /// commands to it.
 #[test]
 fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
-    let bytes = postcard::to_allocvec(&table()).unwrap();
+    for version in [v3::VERSION, v4::VERSION] {
+        forge_numbers(&snapshot_format::encode_to_vec(&snapshot_content(), version));
+    }
+}
 
+fn forge_numbers(bytes: &[u8]) {
     let mut accepted = 0;
     let mut broken = Vec::new();
 
@@ -631,9 +723,9 @@ fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
     // the forged values are plausible.
     for at in 0..bytes.len() {
         for number in 0..12 {
-            let mut forged = bytes.clone();
+            let mut forged = bytes.to_vec();
             forged[at] = number;
-            if let Ok(mut table) = postcard::from_bytes::<Table>(&forged)
+            if let Ok(SnapshotContent { mut table, .. }) = snapshot_format::decode_slice(&forged)
                 && table.check().is_ok()
             {
                 accepted += 1;

@@ -10,12 +10,13 @@ use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
 
 use crate::cluster::ClusterMember;
 use crate::net::connection::FRAME_LEN_MAX;
-use crate::net::identity::{NextVersion, Purpose};
+use crate::net::identity::{PROTOCOL_VERSION, Purpose};
 use crate::net::tests::rpc::transport;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
+use crate::raft::formats::v4;
 use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, LOG_COMMAND_VERSION, Proposal};
+use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::raft::replication::message::{
     self, AppendResponse, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -292,11 +293,13 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(transport.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let malformed = Proposal::from_bytes(vec![LOG_COMMAND_VERSION, 0, 9, 9].into());
-    // Before an upgrade, some member may be unable to apply this one (protocol V2).
+    let malformed = Proposal::from_bytes(vec![v4::log::FORMAT, 4, 0, 1, 9, 9].into());
+    // No member could apply a command of a later cluster version (protocol V2).
     let command = Command { action: register("next", "a"), node: hostile, at: UnixMillis(0) };
-    let too_new = Proposal::encode(&LogCommand::CommandOfNextVersion(NextVersion, command));
-    for proposal in [malformed, too_new.unwrap()] {
+    let valid = Proposal::encode(&LogCommand::from(vec![command]), PROTOCOL_VERSION).unwrap();
+    let mut too_new = valid.bytes().to_vec();
+    too_new[1] += 1;
+    for proposal in [malformed, Proposal::from_bytes(too_new.into())] {
         let request = ForwardRequest::Command { proposal };
         let reply = forwarder.ask(leader, &request, tokio::time::Instant::now() + SOON).await;
         assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{reply:?}");

@@ -5,14 +5,13 @@ use std::io::Write;
 use std::path::Path;
 
 use quorate_api::{Action, Command, Condition, Meta, UnixMillis};
-use serde_json::json;
 use test_support::temporary;
 
 use super::snapshots::old_registration;
 use crate::raft::storage::backup::{self, BackupDraft, BackupError};
 use crate::raft::storage::log::durable::Fdatasync;
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::table::{Events, Table};
+use crate::raft::table::{Events, Lease, Row, Table};
 use crate::tests::clusters::test_env;
 use crate::{RESTORED_REVISION_MAX, Source, restore};
 
@@ -47,7 +46,7 @@ async fn c11_leases_are_restored_from_a_backup() {
 /// Writes a backup of this table.
 fn write(file: &Path, table: Table) {
     let mut file = File::create(file).unwrap();
-    let draft = BackupDraft::new("0.1.0", "old", table, 3, UnixMillis(0)).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", 4, table, 3, UnixMillis(0)).unwrap();
     draft.write(&mut |piece| file.write_all(&piece)).unwrap();
 }
 
@@ -90,34 +89,40 @@ fn an_inconsistent_backup_is_rejected() {
         table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
     }
 
-    // JSON lets the test change the table's private fields. Without a change, the backup is valid.
-    let whole = serde_json::to_value(&table).unwrap();
-    assert_eq!(serde_json::from_value::<Table>(whole.clone()).unwrap(), table);
+    // Without a change, the backup is valid.
+    assert_eq!(table.rebuilt(5, Some), table);
     let dir = temporary();
     let file = dir.path().join("backup");
     let read = |table: Table| {
         write(&file, table);
         backup::read(&file)
     };
-    assert_eq!(read(table).unwrap().1.revision(), 5);
+    assert_eq!(read(table.clone()).unwrap().1.revision(), 5);
 
     // Each change makes one field impossible, or contradicts the other fields.
-    for (at, wrong) in [
-        ("/revision", json!(u64::MAX - 5)),
-        ("/revision", json!(2)),
-        ("/names", json!({})),
-        ("/groups/g", json!({})),
-        ("/leases/live", json!({})),
-        ("/leases/ids", json!({})),
-        ("/leases/live/l/entries", json!(1)),
-        ("/leases/live/l/ttl_ms", json!(u64::MAX)),
-        ("/leases/bound", json!([])),
-        ("/leases/ended", json!({})),
-    ] {
-        let mut table = whole.clone();
-        *table.pointer_mut(at).unwrap() = wrong.clone();
-        let rejected = read(serde_json::from_value(table).unwrap());
-        assert!(matches!(rejected, Err(BackupError::Damaged { .. })), "{at} = {wrong}");
+    let without = |is_dropped: fn(&Row) -> bool| {
+        table.rebuilt(5, |row| if is_dropped(&row) { None } else { Some(row) })
+    };
+    let with_lease = |change: fn(Lease) -> Lease| {
+        table.rebuilt(5, |row| match row {
+            Row::Lease(id, lease) => Some(Row::Lease(id, change(lease))),
+            other => Some(other),
+        })
+    };
+    let wrong_tables = [
+        table.rebuilt(u64::MAX - 5, Some),
+        table.rebuilt(2, Some),
+        without(|row| matches!(row, Row::Name(..))),
+        without(|row| matches!(row, Row::Member(..))),
+        without(|row| matches!(row, Row::Lease(..))),
+        without(|row| matches!(row, Row::LeaseId(..))),
+        with_lease(|lease| Lease { entries: 1, ..lease }),
+        with_lease(|lease| Lease { ttl_ms: u64::MAX, ..lease }),
+        without(|row| matches!(row, Row::Binding(..))),
+        without(|row| matches!(row, Row::Ended(..))),
+    ];
+    for (index, wrong) in wrong_tables.into_iter().enumerate() {
+        assert!(matches!(read(wrong), Err(BackupError::Damaged { .. })), "table {index}");
     }
 }
 
@@ -127,7 +132,7 @@ async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
     let dir = temporary();
     let file = dir.path().join("backup");
     let in_the_year_2200 = UnixMillis(7_260_000_000_000);
-    let draft = BackupDraft::new("0.1.0", "old", Table::default(), 3, in_the_year_2200).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", 4, Table::default(), 3, in_the_year_2200).unwrap();
     let mut written = File::create(&file).unwrap();
     draft.write(&mut |piece| written.write_all(&piece)).unwrap();
 

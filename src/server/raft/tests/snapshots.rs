@@ -18,6 +18,7 @@ use test_support::own_process::in_own_process;
 use super::log_helpers::{self, Gate, as_killed, directory, entries};
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
+use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::state_machine::StateMachine;
@@ -56,7 +57,7 @@ fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
         pieces.push(piece.to_vec());
         Ok(())
     };
-    snapshot_format::encode(content, &mut take).unwrap();
+    snapshot_format::encode(content, PROTOCOL_VERSION, &mut take).unwrap();
     pieces
 }
 
@@ -292,7 +293,11 @@ fn registration(name: &str) -> Proposal {
         lease: None,
         condition: Condition::Free,
     };
-    Proposal::encode(&LogCommand::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
+    Proposal::encode(
+        &LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]),
+        PROTOCOL_VERSION,
+    )
+    .unwrap()
 }
 
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.
@@ -520,11 +525,9 @@ async fn s6_an_error_of_its_own_disk_stops_a_node_that_sends_or_receives_a_snaps
 #[test]
 fn t2_a_snapshot_with_an_inconsistent_table_is_rejected() {
     let data = directory();
-    let mut table = serde_json::to_value(content(3).table).unwrap();
 
     // The next fencing token would be one that an entry already has.
-    table["revision"] = 1.into();
-    let table = serde_json::from_value(table).unwrap();
+    let table = content(3).table.rebuilt(1, Some);
     let inconsistent = pieces(&SnapshotContent { table, ..SnapshotContent::default() });
 
     assert!(receive(&open(data.path()), 9, &inconsistent).is_err());

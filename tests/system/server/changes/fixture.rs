@@ -47,8 +47,16 @@ pub struct Deployment {
 
 impl Deployment {
     pub fn start() -> Self {
+        Self::start_with(&[])
+    }
+
+    /// Starts the servers with further flags, which a restart leaves out.
+    pub fn start_with(flags: &[&str]) -> Self {
         let mut deployment = Self::prepare();
+        let usual = deployment.nodes.extra.clone();
+        deployment.nodes.extra.extend(flags.iter().map(|flag| flag.to_string()));
         (0..3).for_each(|at| deployment.nodes.restart(at));
+        deployment.nodes.extra = usual;
         (0..3).for_each(|at| deployment.wait_ready(at));
         deployment.start_clients();
         deployment

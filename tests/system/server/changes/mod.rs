@@ -11,8 +11,7 @@ use self::fixture::{Deployment, new_client_credential};
 #[test]
 #[ignore = "long: restarts every server"]
 fn the_servers_are_upgraded() {
-    let mut cluster = Deployment::start();
-    cluster.nodes.extra.push("--next-version".to_owned());
+    let mut cluster = Deployment::start_with(&["--max-version=3"]);
     cluster.restart_each();
     let printed = cluster.operate("cluster upgrade");
     assert!(!printed.contains("no server supports"), "{printed}");

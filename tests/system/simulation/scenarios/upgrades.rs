@@ -1,13 +1,13 @@
-//! Upgrades from the current protocol version to the next, which exists only in test builds.
-//! `tests/acceptance/release/` tests the same with a release binary.
+//! Upgrades from the oldest protocol version to the newest. `tests/acceptance/release/` tests the
+//! same with the program of the previous release.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_api::NodeId;
 use quorate_server::Versions;
-use quorate_server::internals::net::{FaultTable, NodeIdentity, PeerTransport, Purpose};
-use quorate_server::internals::raft::PROTOCOL_VERSION;
+use quorate_server::internals::net::{FaultTable, NodeIdentity, NodeInfo, PeerTransport, Purpose};
+use quorate_server::internals::raft::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use tokio::time::sleep;
 
 use super::nodes::{HttpResponse, Nodes, until};
@@ -44,7 +44,7 @@ async fn upgrade(nodes: &Nodes) -> HttpResponse {
 
 #[test]
 fn v2_a_cluster_can_be_rolled_back_until_its_upgrade_is_finalised() {
-    let [old, new] = [PROTOCOL_VERSION, PROTOCOL_VERSION + 1];
+    let [old, new] = [PROTOCOL_VERSION_MIN, PROTOCOL_VERSION];
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old);
         let mut names = Vec::new();
@@ -83,8 +83,8 @@ fn v2_a_cluster_can_be_rolled_back_until_its_upgrade_is_finalised() {
 
 #[test]
 fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
-    let next = PROTOCOL_VERSION + 1;
-    for third in [PROTOCOL_VERSION, next] {
+    let next = PROTOCOL_VERSION;
+    for third in [PROTOCOL_VERSION_MIN, next] {
         simulated(async |simulation, test| {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
             for (id, version) in [(1, next), (2, next), (3, third)] {
@@ -98,9 +98,11 @@ fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
 
 #[test]
 fn v2_a_server_that_joins_a_cluster_below_its_versions_exits_with_advice_that_works() {
-    let next = PROTOCOL_VERSION + 1;
+    let next = PROTOCOL_VERSION;
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        let mut nodes =
+            Nodes::unstarted(&simulation, &test, 3, |it| it.versions.max = PROTOCOL_VERSION_MIN);
+        nodes.start_and_wait().await;
         roll(&nodes, next, &mut Vec::new()).await;
         let only_next = Versions { min: next, max: next };
 
@@ -125,9 +127,12 @@ fn v2_a_server_that_joins_a_cluster_below_its_versions_exits_with_advice_that_wo
 
 #[test]
 fn v2_an_upgrade_waits_for_a_learner_and_then_running_nodes_reject_the_old_version() {
-    let [old, new] = [PROTOCOL_VERSION, PROTOCOL_VERSION + 1];
+    let [old, new] = [PROTOCOL_VERSION_MIN, PROTOCOL_VERSION];
     simulated(async |simulation, test| {
-        let mut nodes = Nodes::unstarted(&simulation, &test, 1, |config| config.is_learner = true);
+        let mut nodes = Nodes::unstarted(&simulation, &test, 1, move |config| {
+            config.is_learner = true;
+            config.versions.max = old;
+        });
         nodes.start_with(1, |config| config.is_learner = false);
         nodes.wait_ready(1).await;
         let learner = nodes.join();
@@ -141,6 +146,8 @@ fn v2_an_upgrade_waits_for_a_learner_and_then_running_nodes_reject_the_old_versi
         let at = SocketAddr::new(test.machine().ip(), 7501);
         let old_peer =
             PeerTransport::bind(test.env().network, me, at, FaultTable::new(1)).await.unwrap();
+        let versions = Versions { min: old, max: old };
+        old_peer.set_own_info(NodeInfo { versions, ..old_peer.own_info() });
         let accepts_old_peer = async |id: NodeId| {
             let address = nodes.nodes[&id].peer_address().to_string();
             old_peer.dial(id, &address, Purpose::Election).await.is_ok()

@@ -11,12 +11,13 @@
 
 use std::io::ErrorKind;
 
+use std::fmt::Debug;
+
 use quorate_api::{
     ConflictRecord, DeleteOutcome, Entry, FailureReason, Holder, KeepAliveReply, Outcome,
     PAGE_LIMIT_MAX, QueryResult, Rejection, Reply,
 };
 use quorate_client::{Cause, CommandError};
-use serde::Serialize;
 
 use crate::shared::history::{
     Conflict, CreateLeaseResult, EndResult, FailureCause, JoinResult, KeepAliveResult,
@@ -112,8 +113,8 @@ pub(super) fn to_failure(cause: Cause) -> OpFailure {
 }
 
 /// Returns the failure for a mismatch, which quotes the response.
-pub(super) fn mismatch(response: impl Serialize) -> OpFailure {
-    FailureCause::Mismatch.with(serde_json::to_string(&response).unwrap_or_default())
+pub(super) fn mismatch(response: impl Debug) -> OpFailure {
+    FailureCause::Mismatch.with(format!("{response:?}"))
 }
 
 /// Returns the command with its result filled in.

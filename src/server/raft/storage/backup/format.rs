@@ -5,7 +5,9 @@
 //! ```
 //!
 //! The header is a [`BackupHeader`] in the postcard format. It says where the table is from, and
-//! has the table's length and checksum. The table is encoded like a [snapshot](snapshot_format).
+//! has the table's length and checksum. It is the same in all versions, so that any release can
+//! verify a download, and name the release that wrote a file. The table is encoded like a
+//! [snapshot](snapshot_format).
 //!
 //! A backup passes through three steps:
 //!
@@ -25,7 +27,7 @@ use quorate_api::{UnixMillis, committed};
 use serde::{Deserialize, Serialize};
 
 use super::offline::offline_env;
-use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
+use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::Table;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
@@ -39,7 +41,7 @@ const HEADER_LEN_MAX: usize = 4 * 1024;
 /// The header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
-    /// The [`SNAPSHOT_VERSION`] in which the table is encoded.
+    /// The first byte of the encoded table, which names its format.
     layout: u8,
     /// The release that wrote the backup.
     pub release: String,
@@ -62,6 +64,7 @@ pub struct BackupDraft {
     /// The encoded start of the file: everything before the table.
     preamble: Bytes,
     content: SnapshotContent,
+    cluster_version: u16,
     /// Length of the file.
     pub len: u64,
 }
@@ -72,6 +75,7 @@ impl BackupDraft {
     pub fn new(
         release: &str,
         cluster: &str,
+        cluster_version: u16,
         table: Table,
         term: u64,
         taken_at: UnixMillis,
@@ -82,14 +86,14 @@ impl BackupDraft {
         // The header comes first in the file, but it needs the length and checksum of the table.
         let mut len = 0;
         let mut crc = 0;
-        snapshot_format::encode(&content, &mut |piece| {
+        snapshot_format::encode(&content, cluster_version, &mut |piece| {
             len += piece.len() as u64;
             crc = crc32c::crc32c_append(crc, &piece);
             Ok(())
         })?;
 
         let header = BackupHeader {
-            layout: SNAPSHOT_VERSION,
+            layout: snapshot_format::format_at(cluster_version),
             release: release.to_owned(),
             cluster: cluster.to_owned(),
             revision,
@@ -104,13 +108,18 @@ impl BackupDraft {
         preamble.extend((header.len() as u32).to_le_bytes());
         preamble.extend(crc32c::crc32c(&header).to_le_bytes());
         preamble.extend(header);
-        Ok(Self { len: preamble.len() as u64 + len, preamble: preamble.into(), content })
+        Ok(Self {
+            len: preamble.len() as u64 + len,
+            preamble: preamble.into(),
+            content,
+            cluster_version,
+        })
     }
 
     /// Writes the file in pieces.
     pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
         sink(self.preamble.clone())?;
-        snapshot_format::encode(&self.content, sink)
+        snapshot_format::encode(&self.content, self.cluster_version, sink)
     }
 }
 
@@ -124,7 +133,7 @@ pub fn read(path: &Path) -> Result<(BackupHeader, Table), BackupError> {
 
     // Verify the checksums first, so that a damaged header is not mistaken for another layout.
     let header = verify(&bytes).map_err(|defect| defect.into_error(file()))?;
-    if header.layout != SNAPSHOT_VERSION {
+    if !snapshot_format::is_readable(header.layout) {
         return Err(BackupError::OtherLayout { file: file(), release: header.release });
     }
 
@@ -143,7 +152,7 @@ fn verify(bytes: &[u8]) -> Result<BackupHeader, BackupDefect> {
 /// Decodes the table that follows this header.
 fn decode_table(header: &BackupHeader, content: &[u8]) -> Result<Table, BackupDefect> {
     let SnapshotContent { table, .. } =
-        committed::decode(|| snapshot_format::decode(std::iter::once(Ok(content))))
+        committed::decode(|| snapshot_format::decode_slice(content))
             .map_err(|_| BackupDefect::Content)?;
 
     // Checksums detect only accidents. A forged file has valid ones, so check the content too.
@@ -325,7 +334,7 @@ mod tests {
     }
 
     fn written() -> Vec<u8> {
-        let draft = BackupDraft::new("0.1.0", "c", table(), 7, UnixMillis(1)).unwrap();
+        let draft = BackupDraft::new("0.1.0", "c", 4, table(), 7, UnixMillis(1)).unwrap();
         let mut bytes = Vec::new();
         draft.write(&mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
         assert_eq!(bytes.len() as u64, draft.len);

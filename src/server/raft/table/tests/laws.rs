@@ -10,7 +10,9 @@ use quorate_api::{
     Rejection, Revision, Token, UnixMillis,
 };
 
-use crate::raft::log_command::LogCommand;
+use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::raft::log_command::{LogCommand, Write};
+use crate::raft::proposal::Proposal;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::lease_commands::RELEASES_PER_EVENT_MAX;
 use crate::raft::table::leases::ENDED_KEPT_MAX;
@@ -77,11 +79,15 @@ fn log_command() -> impl Strategy<Value = LogCommand> {
     };
 
     prop_oneof![
-        8 => command().prop_map(LogCommand::Command),
-        1 => vec(command(), 0..4).prop_map(LogCommand::Batch),
+        8 => command().prop_map(|command| vec![command].into()),
+        1 => vec(command(), 0..4).prop_map(LogCommand::from),
         1 => number().prop_map(|leases| LogCommand::Expire { leases }),
         1 => prop_oneof![Just("l"), Just("m")]
-            .prop_map(|lease| LogCommand::Revoke { lease: lease.parse().unwrap(), by: None }),
+            .prop_map(|lease| {
+                let action = Action::RevokeLease { lease: lease.parse().unwrap(), by: None };
+                let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
+                Write { commands, defers_release: true, ..Write::default() }.into()
+            }),
         2 => (1..40_u64, 0..3_u64)
             .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max }),
     ]
@@ -190,7 +196,9 @@ proptest! {
         let first = table.apply(&last, &mut Events::default());
         let between = table.clone();
 
-        if !last.action.retry_is_safe() {
+        let lease = last.action.lease_used();
+        let is_safe = lease.is_some_and(|lease| last.action.retry_is_safe_under(lease));
+        if !is_safe && !last.action.retry_is_safe() {
             return Ok(());
         }
 
@@ -206,10 +214,6 @@ proptest! {
                 prop_assert_eq!(first, second);
             }
             (Outcome::Ended(_), Outcome::Ended(DeleteOutcome::Before)) => {}
-            (
-                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. },
-                Outcome::LeaseHeld { .. },
-            ) => {}
             (Outcome::Rejected(first), Outcome::Rejected(second)) => prop_assert_eq!(first, second),
             (first, second) => prop_assert!(false, "{:?} then {:?}", first, second),
         }
@@ -219,6 +223,7 @@ proptest! {
     fn replicas_and_their_decoded_copies_compute_the_same_state(
         steps in vec(log_command(), 0..60),
         split in 0..60_usize,
+        version in PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION,
     ) {
         let mut one = Table::default();
         let mut other = Table::default();
@@ -226,7 +231,7 @@ proptest! {
         for (at, log_command) in steps.iter().enumerate() {
             // One replica restarts from a snapshot at a random point.
             if at == split {
-                other = through_snapshot(other);
+                other = through_snapshot(other, version);
                 prop_assert_eq!(&other, &one);
             }
             prop_assert_eq!(
@@ -237,8 +242,9 @@ proptest! {
         prop_assert_eq!(&one, &other);
 
         // The log commands themselves survive their encoding too.
-        let bytes = postcard::to_allocvec(&steps).unwrap();
-        prop_assert_eq!(postcard::from_bytes::<Vec<LogCommand>>(&bytes).unwrap(), steps);
+        for step in steps {
+            prop_assert_eq!(Proposal::encode(&step, version).unwrap().decode(), Ok(step));
+        }
     }
 
     #[test]
@@ -350,16 +356,9 @@ proptest! {
 }
 
 /// Returns the table after a round trip through a snapshot.
-fn through_snapshot(table: Table) -> Table {
-    let mut pieces = Vec::new();
-    let mut take = |piece| {
-        pieces.push(Ok(piece));
-        Ok(())
-    };
-    snapshot_format::encode(&SnapshotContent { table, ..SnapshotContent::default() }, &mut take)
-        .unwrap();
-
-    snapshot_format::decode::<bytes::Bytes>(pieces.into_iter()).unwrap().table
+fn through_snapshot(table: Table, version: u16) -> Table {
+    let content = SnapshotContent { table, ..SnapshotContent::default() };
+    snapshot_format::decode_slice(&snapshot_format::encode_to_vec(&content, version)).unwrap().table
 }
 
 /// Returns all names, then all members, in the order in which a lease lists them.
@@ -458,7 +457,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
 
     // The release continues after a restart. Five old entries are left, because the new grant has
     // replaced one, and the new entry stays.
-    let mut table = through_snapshot(table);
+    let mut table = through_snapshot(table, PROTOCOL_VERSION);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
         let mut events = Events::default();

@@ -430,5 +430,6 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::LeaseExpired => "refused: the lease has ended".to_owned(),
         Rejection::LeaseTaken => "refused: another lease has that id".to_owned(),
         Rejection::LeaseForeign => "refused: another's lease".to_owned(),
+        Rejection::EpochStale { epoch } => format!("refused: the lease has epoch {epoch}"),
     }
 }

@@ -123,7 +123,7 @@ fn check_entry(entry: &OwnEntry) -> Result<()> {
     }
 
     // The commands of a user's batch have the same origin, and may be larger.
-    let commands = command.commands();
+    let commands = Vec::from_iter(command.commands());
     let is_shared = commands.windows(2).any(|it| (it[0].node, it[0].at) != (it[1].node, it[1].at));
     ensure!(
         commands.len() <= COMMANDS_MAX && (entry.len <= SHARED_ENTRY_LEN_MAX || !is_shared),

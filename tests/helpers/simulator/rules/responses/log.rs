@@ -55,7 +55,8 @@ impl CommittedLog {
         while let Some(id) = next.filter(|id| Some(*id) != self.taken && id.index() > 0) {
             let (previous, proposal) = self.sent.get(&id)?;
             match proposal.as_ref().map(Proposal::decode) {
-                Some(Ok(LogCommand::Revoke { .. } | LogCommand::Release { .. }) | Err(_)) => {
+                Some(Ok(LogCommand::Release { .. }) | Err(_)) => return None,
+                Some(Ok(it)) if it.writes().iter().any(|write| write.defers_release) => {
                     return None;
                 }
                 Some(Ok(log_command)) => log_commands.push(log_command),

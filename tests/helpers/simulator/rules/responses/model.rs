@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::ensure;
 use quorate_api::{
     Action, Change, Command, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Holder,
-    LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token,
+    LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token,
 };
 use quorate_server::internals::raft::{LogCommand, Table};
 
@@ -60,6 +60,8 @@ pub struct Model {
     leases: BTreeMap<LeaseId, Versions<LeaseInfo>>,
     /// The live leases, by the revision that created them.
     lease_numbers: BTreeMap<u64, LeaseId>,
+    /// The highest epoch of each lease, by the revision that created it.
+    epochs: BTreeMap<u64, u64>,
     /// All keys that have ever been bound to a lease id.
     bound: BTreeMap<LeaseId, BTreeSet<Key>>,
     /// For each grant that a handover has created, the fencing token of its predecessor.
@@ -146,15 +148,62 @@ impl Model {
             }
         }
 
-        let by = log_command.credential();
-        let apply = |command| {
-            let revision_before = self.revision();
-            let outcome = self.execute(command, by).unwrap_or_else(Outcome::Rejected);
-            let revision = self.revision();
-            let has_changed_table = revision > revision_before;
-            AppliedCommand { command, by, outcome, revision, has_changed_table }
+        let mut applied = Vec::new();
+        for write in log_command.writes() {
+            let by = write.by.as_ref();
+            let fenced = write.epoch.as_ref().and_then(|epoch| self.record_epoch(epoch, by).err());
+            for command in &write.commands {
+                let revision_before = self.revision();
+                let outcome = match &fenced {
+                    Some(rejection) => self.shut_out(&command.action, rejection),
+                    None => self.execute(command, by),
+                };
+                let outcome = outcome.unwrap_or_else(Outcome::Rejected);
+                let revision = self.revision();
+                let has_changed_table = revision > revision_before;
+                applied.push(AppliedCommand { command, by, outcome, revision, has_changed_table });
+            }
+        }
+        applied
+    }
+
+    /// Checks and records the epoch of a write (protocol C6).
+    fn record_epoch(
+        &mut self,
+        write: &LeaseEpoch,
+        by: Option<&CredentialName>,
+    ) -> Result<(), Rejection> {
+        self.lease(&write.lease, None, self.revision())?;
+        let mut earlier = self.lease_numbers.range(..=write.incarnation);
+        let (&number, _) =
+            earlier.find(|it| *it.1 == write.lease).ok_or(Rejection::LeaseExpired)?;
+        self.lease(&write.lease, by, self.revision())?;
+
+        let epoch = self.epochs.entry(number).or_default();
+        *epoch = write.epoch.max(*epoch);
+        if write.epoch < *epoch { Err(Rejection::EpochStale { epoch: *epoch }) } else { Ok(()) }
+    }
+
+    /// Returns the result of a command whose epoch was rejected. It changes nothing.
+    fn shut_out(&mut self, action: &Action, rejection: &Rejection) -> Result<Outcome, Rejection> {
+        let has_ended = matches!(rejection, Rejection::LeaseExpired | Rejection::LeaseUnknown);
+        let (key, token) = match action {
+            Action::RevokeLease { .. } if *rejection == Rejection::LeaseExpired => {
+                return Ok(Outcome::Ended(DeleteOutcome::Before));
+            }
+            Action::Unregister { name, token } if has_ended => {
+                (Key::Name(name.to_string()), *token)
+            }
+            Action::Leave { group, member, token } if has_ended => {
+                (Key::Member(group.to_string(), member.to_string()), *token)
+            }
+            _ => return Err(rejection.clone()),
         };
-        log_command.commands().iter().map(apply).collect()
+
+        match self.entry(&key, self.revision()) {
+            Some(entry) if token.is_none_or(|it| it == entry.token) => Err(rejection.clone()),
+            _ => self.delete(key, token),
+        }
     }
 
     fn execute(

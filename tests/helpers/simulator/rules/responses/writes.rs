@@ -8,6 +8,7 @@ use quorate_api::{
     Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, JoinBody, Mode,
     NodeId, Outcome, RegisterBody, Rejection, Token, batch, committed, read,
 };
+use quorate_server::internals::raft::Freeze;
 
 use super::Arrival;
 use super::model::{AppliedCommand, Key, Model};
@@ -20,7 +21,7 @@ struct Fingerprint(NodeId, u32, usize);
 
 impl Fingerprint {
     fn of(member: NodeId, action: &Action) -> Self {
-        let bytes = postcard::to_stdvec(action).unwrap();
+        let bytes = postcard::to_stdvec(&Freeze(action)).unwrap();
         Self(member, crc32c::crc32c(&bytes), bytes.len())
     }
 }

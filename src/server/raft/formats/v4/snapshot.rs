@@ -1,0 +1,270 @@
+//! The table from cluster version 4 on: a sequence of records, one for each row. The last record is
+//! `End`, so that a truncated snapshot is noticed.
+
+use std::io;
+
+use minicbor::{Decode, Decoder, Encode};
+use quorate_api::UnixMillis;
+
+use super::{append, meta_of, meta_text, optional_text, text};
+use crate::raft::formats::pieces::{PieceReader, PieceWriter};
+use crate::raft::storage::encoding::Damage;
+use crate::raft::storage::snapshot_format::SnapshotContent;
+use crate::raft::table::{Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder};
+use crate::raft::types::RemovedNodes;
+
+/// The first byte of a snapshot.
+pub const FORMAT: u8 = 7;
+
+/// A [`Row`], or the end. The `key` of a binding is a group if it has a `member`, and else a name.
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum RowRecord<'a> {
+    #[n(0)]
+    End {
+        #[n(0)]
+        revision: u64,
+        #[n(1)]
+        removed: RemovedNodes,
+    },
+    #[n(1)]
+    Name {
+        #[b(0)]
+        name: &'a str,
+        #[b(1)]
+        owner: &'a str,
+        #[b(2)]
+        grant: GrantRecord<'a>,
+    },
+    #[n(2)]
+    Member {
+        #[b(0)]
+        group: &'a str,
+        #[b(1)]
+        member: &'a str,
+        #[b(2)]
+        grant: GrantRecord<'a>,
+    },
+    #[n(3)]
+    Lease {
+        #[b(0)]
+        id: &'a str,
+        #[n(1)]
+        number: u64,
+        #[n(2)]
+        ttl_ms: u64,
+        #[n(3)]
+        entries: u64,
+        #[n(4)]
+        digest: u64,
+        #[n(5)]
+        epoch: u64,
+        #[b(6)]
+        credential: Option<&'a str>,
+    },
+    #[n(4)]
+    LeaseId {
+        #[n(0)]
+        number: u64,
+        #[b(1)]
+        id: &'a str,
+    },
+    #[n(5)]
+    Binding {
+        #[n(0)]
+        number: u64,
+        #[b(1)]
+        key: &'a str,
+        #[b(2)]
+        member: Option<&'a str>,
+    },
+    #[n(6)]
+    Token {
+        #[n(0)]
+        token: u64,
+        #[n(1)]
+        number: u64,
+    },
+    #[n(7)]
+    Ended {
+        #[b(0)]
+        id: &'a str,
+        #[n(1)]
+        revision: u64,
+    },
+    #[n(8)]
+    EndedAt {
+        #[n(0)]
+        revision: u64,
+        #[b(1)]
+        id: &'a str,
+    },
+    #[n(9)]
+    Ending {
+        #[n(0)]
+        number: u64,
+        #[b(1)]
+        id: &'a str,
+        #[n(2)]
+        is_revoked: bool,
+    },
+}
+
+#[derive(Encode, Decode)]
+struct GrantRecord<'a> {
+    #[n(0)]
+    token: u64,
+    #[n(1)]
+    changed: u64,
+    #[n(2)]
+    node: u64,
+    #[n(3)]
+    since: u64,
+    #[b(4)]
+    lease: Option<&'a str>,
+    #[b(5)]
+    meta: Option<&'a str>,
+    #[n(6)]
+    superseded: Option<u64>,
+}
+
+pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
+    let SnapshotContent { table, removed } = content;
+    for row in Section::ALL.into_iter().flat_map(|section| table.rows(section)) {
+        output.write(|bytes| append(&RowRecord::from(&row), bytes))?;
+    }
+
+    let end = RowRecord::End { revision: table.revision(), removed: removed.clone() };
+    output.write(|bytes| append(&end, bytes))
+}
+
+pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
+    let mut table = TableBuilder::default();
+    loop {
+        let item = input.read(|bytes| {
+            let mut decoder = Decoder::new(bytes);
+            match decoder.decode::<RowRecord>() {
+                Ok(record) => {
+                    let item = record.try_into().map_err(io::Error::other)?;
+                    Ok(Some((item, decoder.position())))
+                }
+                Err(error) if error.is_end_of_input() => Ok(None),
+                Err(error) => Err(io::Error::other(error)),
+            }
+        })?;
+
+        match item {
+            Item::Row(row) => table.push(row)?,
+            Item::End { revision, removed } => {
+                return Ok(SnapshotContent { table: table.finish(revision), removed });
+            }
+        }
+    }
+}
+
+/// A record that no longer borrows from the input.
+enum Item {
+    Row(Row),
+    End { revision: u64, removed: RemovedNodes },
+}
+
+impl<'a> From<&'a Row> for RowRecord<'a> {
+    fn from(row: &'a Row) -> Self {
+        match row {
+            Row::Name(name, owner, grant) => {
+                Self::Name { name: name.as_str(), owner: owner.as_str(), grant: grant.into() }
+            }
+            Row::Member(group, member, grant) => {
+                Self::Member { group: group.as_str(), member: member.as_str(), grant: grant.into() }
+            }
+            Row::Lease(id, Lease { number, ttl_ms, credential, entries, digest, epoch }) => {
+                Self::Lease {
+                    id: id.as_str(),
+                    number: *number,
+                    ttl_ms: *ttl_ms,
+                    entries: *entries,
+                    digest: (*digest).into(),
+                    epoch: *epoch,
+                    credential: credential.as_ref().map(|credential| credential.as_str()),
+                }
+            }
+            Row::LeaseId(number, id) => Self::LeaseId { number: *number, id: id.as_str() },
+            Row::Binding(number, Key::Name(name)) => {
+                Self::Binding { number: *number, key: name.as_str(), member: None }
+            }
+            Row::Binding(number, Key::Member(group, member)) => Self::Binding {
+                number: *number,
+                key: group.as_str(),
+                member: Some(member.as_str()),
+            },
+            Row::Token(token, number) => Self::Token { token: *token, number: *number },
+            Row::Ended(id, revision) => Self::Ended { id: id.as_str(), revision: *revision },
+            Row::EndedAt(revision, id) => Self::EndedAt { revision: *revision, id: id.as_str() },
+            Row::Ending(number, id, end) => {
+                let is_revoked = *end == LeaseEnd::Revoked;
+                Self::Ending { number: *number, id: id.as_str(), is_revoked }
+            }
+        }
+    }
+}
+
+impl TryFrom<RowRecord<'_>> for Item {
+    type Error = Damage;
+
+    fn try_from(record: RowRecord) -> Result<Self, Damage> {
+        let row = match record {
+            RowRecord::End { revision, removed } => return Ok(Self::End { revision, removed }),
+            RowRecord::Name { name, owner, grant } => {
+                Row::Name(text(name)?, text(owner)?, grant.try_into()?)
+            }
+            RowRecord::Member { group, member, grant } => {
+                Row::Member(text(group)?, text(member)?, grant.try_into()?)
+            }
+            RowRecord::Lease { id, number, ttl_ms, entries, digest, epoch, credential } => {
+                let credential = optional_text(credential)?;
+                let digest = digest.into();
+                Row::Lease(text(id)?, Lease { number, ttl_ms, credential, entries, digest, epoch })
+            }
+            RowRecord::LeaseId { number, id } => Row::LeaseId(number, text(id)?),
+            RowRecord::Binding { number, key, member: None } => {
+                Row::Binding(number, Key::Name(text(key)?))
+            }
+            RowRecord::Binding { number, key, member: Some(member) } => {
+                Row::Binding(number, Key::Member(text(key)?, text(member)?))
+            }
+            RowRecord::Token { token, number } => Row::Token(token, number),
+            RowRecord::Ended { id, revision } => Row::Ended(text(id)?, revision),
+            RowRecord::EndedAt { revision, id } => Row::EndedAt(revision, text(id)?),
+            RowRecord::Ending { number, id, is_revoked } => {
+                let end = if is_revoked { LeaseEnd::Revoked } else { LeaseEnd::Expired };
+                Row::Ending(number, text(id)?, end)
+            }
+        };
+        Ok(Self::Row(row))
+    }
+}
+
+impl<'a> From<&'a Grant> for GrantRecord<'a> {
+    fn from(Grant { meta, lease, token, superseded, changed, node, since }: &'a Grant) -> Self {
+        Self {
+            token: *token,
+            changed: *changed,
+            node: *node,
+            since: since.0,
+            lease: lease.as_ref().map(|lease| lease.as_str()),
+            meta: meta_text(meta),
+            superseded: *superseded,
+        }
+    }
+}
+
+impl TryFrom<GrantRecord<'_>> for Grant {
+    type Error = Damage;
+
+    fn try_from(record: GrantRecord) -> Result<Self, Damage> {
+        let GrantRecord { token, changed, node, since, lease, meta, superseded } = record;
+        let meta = meta_of(meta)?;
+        let lease = optional_text(lease)?;
+        Ok(Self { meta, lease, token, superseded, changed, node, since: UnixMillis(since) })
+    }
+}

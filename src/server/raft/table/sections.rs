@@ -1,0 +1,202 @@
+//! The table as plain rows, from which the formats write a snapshot, and build a table again.
+//!
+//! Each map of the table is a *section*. The sizes of the groups and the charges have no rows,
+//! because they are recomputed.
+
+use std::io;
+
+use quorate_api::{Group, LeaseId, Member, Name, Owner};
+
+use super::charges::Charges;
+use super::groups::Groups;
+use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
+use super::packed::PackedBuilder;
+use super::{Grant, Table};
+
+/// One map of the table.
+#[derive(Clone, Copy, Debug)]
+pub enum Section {
+    Names,
+    Members,
+    Leases,
+    LeaseIds,
+    Bindings,
+    Tokens,
+    Ended,
+    EndedAt,
+    Ending,
+}
+
+impl Section {
+    pub const ALL: [Self; 9] = [
+        Self::Names,
+        Self::Members,
+        Self::Leases,
+        Self::LeaseIds,
+        Self::Bindings,
+        Self::Tokens,
+        Self::Ended,
+        Self::EndedAt,
+        Self::Ending,
+    ];
+}
+
+/// A key and its value in one section. [`Leases`] explains the maps of the leases.
+#[derive(Debug)]
+pub enum Row {
+    Name(Name, Owner, Grant),
+    Member(Group, Member, Grant),
+    Lease(LeaseId, Lease),
+    /// The number of a live lease, and its id.
+    LeaseId(u64, LeaseId),
+    /// The number of a lease, and one of its entries.
+    Binding(u64, Key),
+    /// The fencing token of an entry, and the number of its lease.
+    Token(u64, u64),
+    /// An ended lease, and the revision at which it ended.
+    Ended(LeaseId, u64),
+    /// The inverse of `Ended`.
+    EndedAt(u64, LeaseId),
+    /// The number and id of a lease that still has entries to release.
+    Ending(u64, LeaseId, LeaseEnd),
+}
+
+impl Table {
+    /// Returns the rows of a section, in the order of their keys.
+    pub fn rows(&self, section: Section) -> Box<dyn Iterator<Item = Row> + '_> {
+        let Leases { live, ids, bound, tokens, ended, ended_at, ending } = &self.leases;
+        match section {
+            Section::Names => {
+                Box::new(self.names.iter().map(|(name, (owner, it))| Row::Name(name, owner, it)))
+            }
+            Section::Members => Box::new(
+                self.groups.all().map(|(group, member, it)| Row::Member(group, member, it)),
+            ),
+            Section::Leases => Box::new(live.iter().map(|(id, lease)| Row::Lease(id, lease))),
+            Section::LeaseIds => Box::new(ids.iter().map(|(number, id)| Row::LeaseId(number, id))),
+            Section::Bindings => Box::new(
+                bound.iter().filter_map(|((number, key), ())| Some(Row::Binding(number, key?))),
+            ),
+            Section::Tokens => {
+                Box::new(tokens.iter().map(|(token, number)| Row::Token(token, number)))
+            }
+            Section::Ended => Box::new(ended.iter().map(|(id, at)| Row::Ended(id, at))),
+            Section::EndedAt => Box::new(ended_at.iter().map(|(at, id)| Row::EndedAt(at, id))),
+            Section::Ending => {
+                Box::new(ending.0.iter().map(|(number, (id, end))| Row::Ending(number, id, end)))
+            }
+        }
+    }
+
+    /// Returns a table with this revision, and with the rows that `change` returns for its own.
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub fn rebuilt(&self, revision: u64, change: impl FnMut(Row) -> Option<Row>) -> Self {
+        let rows = Section::ALL.into_iter().flat_map(|section| self.rows(section));
+        let mut copy = TableBuilder::default();
+        for row in rows.filter_map(change) {
+            copy.push(row).expect("the rows are in order");
+        }
+        copy.finish(revision)
+    }
+
+    /// Returns the number of rows of a section.
+    pub fn section_len(&self, section: Section) -> usize {
+        match section {
+            Section::Names => self.names.len(),
+            Section::Members => self.groups.members.len(),
+            Section::Leases => self.leases.live.len(),
+            Section::LeaseIds => self.leases.ids.len(),
+            Section::Bindings => self.leases.bound.len(),
+            Section::Tokens => self.leases.tokens.len(),
+            Section::Ended => self.leases.ended.len(),
+            Section::EndedAt => self.leases.ended_at.len(),
+            Section::Ending => self.leases.ending.0.len(),
+        }
+    }
+
+    /// Returns each group with the number of its rows, in the order of those rows.
+    pub fn group_sizes(&self) -> impl Iterator<Item = (Group, u64)> {
+        self.groups.sizes.iter()
+    }
+}
+
+/// A builder of a table from rows, which must be in the order of their keys within each section.
+/// The table has to pass [`Table::check`] if the rows are untrusted.
+#[derive(Default)]
+pub struct TableBuilder {
+    names: PackedBuilder<Name, (Owner, Grant)>,
+    members: PackedBuilder<(Group, Member), Grant>,
+    group_sizes: PackedBuilder<Group, u64>,
+    /// The group of the latest member, and its size so far.
+    last_group: Option<(Group, u64)>,
+    leases: PackedBuilder<LeaseId, Lease>,
+    lease_ids: PackedBuilder<u64, LeaseId>,
+    bindings: PackedBuilder<(u64, Option<Key>), ()>,
+    tokens: PackedBuilder<u64, u64>,
+    ended: PackedBuilder<LeaseId, u64>,
+    ended_at: PackedBuilder<u64, LeaseId>,
+    ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
+}
+
+impl TableBuilder {
+    pub fn push(&mut self, row: Row) -> io::Result<()> {
+        let is_in_order = match row {
+            Row::Name(name, owner, grant) => self.names.push(&name, &(owner, grant)),
+            Row::Member(group, member, grant) => {
+                self.count_member(&group)?;
+                self.members.push(&(group, member), &grant)
+            }
+            Row::Lease(id, lease) => self.leases.push(&id, &lease),
+            Row::LeaseId(number, id) => self.lease_ids.push(&number, &id),
+            Row::Binding(number, key) => self.bindings.push(&(number, Some(key)), &()),
+            Row::Token(token, number) => self.tokens.push(&token, &number),
+            Row::Ended(id, at) => self.ended.push(&id, &at),
+            Row::EndedAt(at, id) => self.ended_at.push(&at, &id),
+            Row::Ending(number, id, end) => self.ending.push(&number, &(id, end)),
+        };
+        if is_in_order { Ok(()) } else { Err(io::Error::other("a row is out of order")) }
+    }
+
+    fn count_member(&mut self, group: &Group) -> io::Result<()> {
+        match &mut self.last_group {
+            Some((last, size)) if last == group => *size += 1,
+            // A zero byte separates the group from the member in a key. With one in its name, this
+            // group's members would be read back as those of another group.
+            _ if group.as_str().contains('\0') => {
+                return Err(io::Error::other("a group has a zero byte"));
+            }
+            _ => {
+                self.end_group();
+                self.last_group = Some((group.clone(), 1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the size of the latest group. The groups are in order if their members are.
+    fn end_group(&mut self) {
+        if let Some((group, size)) = self.last_group.take() {
+            self.group_sizes.push(&group, &size);
+        }
+    }
+
+    pub fn finish(mut self, revision: u64) -> Table {
+        self.end_group();
+        let table = Table {
+            revision,
+            names: self.names.finish(),
+            groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
+            leases: Leases {
+                live: self.leases.finish(),
+                ids: self.lease_ids.finish(),
+                bound: self.bindings.finish(),
+                tokens: self.tokens.finish(),
+                ended: self.ended.finish(),
+                ended_at: self.ended_at.finish(),
+                ending: EndingLeases(self.ending.finish()),
+            },
+            charges: Charges::default(),
+        };
+        Table { charges: table.recompute_charges(), ..table }
+    }
+}
