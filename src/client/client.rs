@@ -33,8 +33,9 @@ use crate::transport::tls::IdentitySources;
 /// A client of one registry. Clones are cheap, and share their connections.
 ///
 /// A request goes to the server that responded last. If that server fails, the client tries the
-/// next one, until the timeout. A command that may have been applied is retried only if it is
-/// [idempotent](Action::retry_is_safe). Every request finishes by its deadline.
+/// next one, until the timeout. A command that may have been applied is retried only if that is
+/// [safe](Action::retry_is_safe), or if it is a write of a [`Lease`](crate::Lease). Every request
+/// finishes by its deadline.
 ///
 /// In `ap`, the client also moves from an unsure server to a sure one. A client with a lease also
 /// moves from a server that cannot reach a majority to one that can.

@@ -39,7 +39,7 @@
 //! - [`Error::Rejected`]: the registry has rejected it, for example because the name is taken.
 //! - [`Error::NotApplied`]: it has certainly had no effect, so it is safe to send again.
 //! - [`Error::Unknown`]: it may have been applied, for example because its response was lost. Send
-//!   it again only if it is [idempotent](Action::retry_is_safe).
+//!   it again only if that is [safe](Action::retry_is_safe), or through a [`Lease`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -17,19 +17,18 @@ use quorate_client::{Client, Error};
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
 pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
     let deadline = Instant::now() + client.options().timeout;
-    let mut writer = Writer { client, action, deadline, unknown_outcome: None };
 
     let Some(query) = lookup(action) else {
-        return writer.write(None).await;
+        return write(client, action, None, deadline).await;
     };
     let Reply { value, revision, provenance } = client.query(&query).await.map_err(not_applied)?;
     let QueryResult::Entry(current) = value else {
-        return writer.write(None).await;
+        return write(client, action, None, deadline).await;
     };
 
     match outcome_without_write(client, action, &current) {
         Some(outcome) => Ok(Reply { value: outcome, revision, provenance }),
-        None => writer.write(Some(current)).await,
+        None => write(client, action, Some(current), deadline).await,
     }
 }
 
@@ -78,71 +77,38 @@ fn outcome_without_write(client: &Client, action: &Action, current: &Entry) -> O
     None
 }
 
-/// The state of a write that may take several attempts.
-struct Writer<'a> {
-    client: &'a Client,
-    /// The action as the user has requested it.
-    action: &'a Action,
+/// Writes the action with the metadata of `current`, the entry as it was last seen. Tries again
+/// until the deadline whenever the entry turns out to have changed.
+async fn write(
+    client: &Client,
+    action: &Action,
+    mut current: Option<Entry>,
     deadline: Instant,
-    /// The error of an attempt that may have been applied. It is reported in place of a later error
-    /// or of the timeout, because the user must not conclude that nothing was written.
-    unknown_outcome: Option<Error>,
-}
+) -> Result<Reply<Outcome>, Error> {
+    loop {
+        let attempt = Attempt::new(action, current.as_ref());
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let reply = client.with_timeout(time_left).execute(&attempt.action).await?;
 
-impl Writer<'_> {
-    /// Writes the action with the metadata of `current`, the entry as it was last seen. Tries again
-    /// until the deadline whenever the entry turns out to have changed.
-    async fn write(&mut self, mut current: Option<Entry>) -> Result<Reply<Outcome>, Error> {
-        loop {
-            let attempt = Attempt::new(self.action, current.as_ref());
-            let reply = self.send(&attempt.action).await?;
-
-            // The reply is final, unless a condition has failed that the user did not ask for.
-            if !attempt.is_tightened {
-                return Ok(reply);
-            }
-            current = match &reply.value {
-                Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
-                Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
-                _ => return Ok(reply),
-            };
-
-            // The entry in the rejection may make another attempt unnecessary.
-            if let Some(entry) = &current
-                && let Some(outcome) = outcome_without_write(self.client, self.action, entry)
-            {
-                return Ok(Reply { value: outcome, ..reply });
-            }
-
-            if Instant::now() >= self.deadline {
-                return match self.unknown_outcome.take() {
-                    Some(error) => Err(error),
-                    None => Ok(reply),
-                };
-            }
+        // The reply is final, unless a condition has failed that the user did not ask for.
+        if !attempt.is_tightened {
+            return Ok(reply);
         }
-    }
+        current = match &reply.value {
+            Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
+            Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
+            _ => return Ok(reply),
+        };
 
-    /// Sends one attempt. The client library does not retry a compare-and-set whose outcome is
-    /// unknown. If the user's own action is idempotent, the first such attempt is retried here.
-    async fn send(&mut self, attempt: &Action) -> Result<Reply<Outcome>, Error> {
-        loop {
-            let time_left = self.deadline.saturating_duration_since(Instant::now());
-            let error = match self.client.with_timeout(time_left).execute(attempt).await {
-                Ok(reply) => return Ok(reply),
-                Err(error) => error,
-            };
-            if let Some(earlier) = self.unknown_outcome.take() {
-                return Err(earlier);
-            }
+        // The entry in the rejection may make another attempt unnecessary.
+        if let Some(entry) = &current
+            && let Some(outcome) = outcome_without_write(client, action, entry)
+        {
+            return Ok(Reply { value: outcome, ..reply });
+        }
 
-            let can_retry = matches!(error, Error::Unknown(_))
-                && self.action.retry_is_safe()
-                && Instant::now() < self.deadline;
-            if !can_retry {
-                return Err(error);
-            }
-            self.unknown_outcome = Some(error);
+        if Instant::now() >= deadline {
+            return Ok(reply);
         }
     }
 }

@@ -22,6 +22,8 @@ use crate::event::ClientEvent;
 
 /// The number of previous leases that a client recognises as its own.
 const PREVIOUS_LEASES_MAX: usize = 64;
+/// The number of entries with abandoned attempts that a client remembers.
+const ABANDONED_MAX: usize = 10_000;
 
 /// The entries bound to one lease and its replacements.
 ///
@@ -57,6 +59,8 @@ pub(super) struct Bindings {
     previous_leases: VecDeque<LeaseId>,
     /// The fencing tokens of the strays of each entry. No set is empty.
     strays: BTreeMap<Holder, BTreeSet<Token>>,
+    /// The entries for which an abandoned attempt may still make a grant, oldest first.
+    abandoned: VecDeque<Holder>,
 
     /// The losses that the application has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
@@ -90,6 +94,7 @@ impl Bindings {
             missing: BTreeSet::new(),
             previous_leases: VecDeque::new(),
             strays: BTreeMap::new(),
+            abandoned: VecDeque::new(),
             losses: BTreeMap::new(),
             seen_conflicts: Vec::new(),
             events: Vec::new(),
@@ -132,6 +137,12 @@ impl Bindings {
     pub fn release(&mut self, holder: &Holder) -> Option<EntryState> {
         let loss = NameLoss::Ended { was: holder.clone() };
         self.set_status(holder, EntryStatus::Lost(Box::new(loss)), None)
+    }
+
+    /// Forgets an entry that is to remain on the servers.
+    pub fn forget(&mut self, holder: &Holder) {
+        self.release(holder);
+        self.abandoned.retain(|abandoned| abandoned != holder);
     }
 
     pub fn take_loss(&mut self) -> Option<NameLoss> {
@@ -383,11 +394,12 @@ impl Bindings {
         let Some(reported) = self.reported_meta.take() else { return false };
         let digests = DigestPair { server: reported, client: self.meta_digest };
         let is_checked = self.checked_meta == Some(digests);
-        digests.server != digests.client && !is_checked && !self.tokens.is_empty()
+        let may_need_repair = !self.tokens.is_empty() || !self.abandoned.is_empty();
+        digests.server != digests.client && !is_checked && may_need_repair
     }
 
     /// Compares all entries that a server lists for the lease with what was last written.
-    /// Returns those whose metadata is outdated.
+    /// Returns those whose metadata is outdated, and those that are [unwanted](Self::is_unwanted).
     pub fn compare_meta(&mut self, listed: &[Entry]) -> Vec<Entry> {
         let mut outdated = Vec::new();
         for entry in listed {
@@ -401,6 +413,7 @@ impl Bindings {
                 // A join has no condition, so it could bring back a member that must not rejoin.
                 Some(Action::Join { .. }) if !self.members_rejoin => {}
                 Some(_) => outdated.push(entry.clone()),
+                None if self.is_unwanted(&entry.holder) => outdated.push(entry.clone()),
                 None => {}
             }
         }
@@ -416,6 +429,30 @@ impl Bindings {
     /// Returns the last command for the entry with this fencing token, if it is still held.
     pub fn action_if_held(&self, token: Token) -> Option<Action> {
         self.tokens.get(&token).map(|holder| self.entries[holder].action.clone())
+    }
+}
+
+/// Abandoned attempts, which a server may receive at any later time (protocol C6).
+impl Bindings {
+    pub fn add_abandoned(&mut self, holder: &Holder) {
+        // The last comparison may have passed over a grant of this attempt.
+        self.checked_meta = None;
+
+        self.abandoned.retain(|abandoned| abandoned != holder);
+        if self.abandoned.len() == ABANDONED_MAX {
+            self.abandoned.pop_front();
+        }
+        self.abandoned.push_back(holder.clone());
+    }
+
+    /// Forgets all entries with abandoned attempts, and returns the latest.
+    pub fn take_abandoned(&mut self) -> Option<Holder> {
+        std::mem::take(&mut self.abandoned).pop_back()
+    }
+
+    /// Returns whether a grant of this entry under the lease can only be from an abandoned attempt.
+    pub fn is_unwanted(&self, holder: &Holder) -> bool {
+        !self.entries.contains_key(holder) && self.abandoned.contains(holder)
     }
 }
 

@@ -9,6 +9,7 @@
 //! Thousands of leases may end together. Each request therefore waits for a *turn*, which is a
 //! permit that limits the number of concurrent releases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -22,6 +23,7 @@ use crate::entries::ended;
 use crate::error::{CallError, Cause, Causes, CommandError, Error};
 use crate::transport::backoff::Backoff;
 use crate::transport::call::Call;
+use crate::transport::epoch::OwnLease;
 use crate::transport::failover::{ServerPosition, is_temporary};
 use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::search;
@@ -38,7 +40,7 @@ struct ServerResult {
 }
 
 /// Revokes a lease that the application has given up, and retries for as long as it may exist.
-pub(crate) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Duration) {
+pub(crate) async fn revoke_eventually(client: Client, lease: Arc<OwnLease>, ttl: Duration) {
     let expiry = deadline_in(ttl) + EXPIRY_MARGIN;
     loop {
         // The turn includes the pause below, so that the retries do not flood a failed cluster.
@@ -46,13 +48,13 @@ pub(crate) async fn revoke_eventually(client: Client, lease: LeaseId, ttl: Durat
         let needs_retry = match client.mode() {
             // Time proves nothing, because each new leader restores the full TTL.
             Mode::Cp => {
-                let result = client.without_retries().revoke_lease(&lease).await;
+                let result = client.without_retries().revoke_own_lease(&lease).await;
                 result.is_err_and(|error| error.is_transient())
             }
             Mode::Ap if Instant::now() >= expiry => false,
             Mode::Ap => {
                 let deadline = deadline_in(client.options().timeout);
-                is_worth_retrying(revoke_at_each(&client, &lease, deadline).await)
+                is_worth_retrying(revoke_at_each(&client, &lease.id, deadline).await)
             }
         };
         if !needs_retry {
@@ -87,13 +89,13 @@ pub(super) fn retried_later(error: Error) -> Error {
 /// `cp`: revokes a lease within the client's timeout, which includes the wait for a turn.
 pub(super) async fn revoke_in_turn(
     client: &Client,
-    lease: &LeaseId,
+    lease: &OwnLease,
 ) -> Result<DeleteOutcome, Error> {
     let deadline = deadline_in(client.options().timeout);
     let turn = client.servers().release_turn(client.servers().last_good(), deadline).await;
     let _turn = turn.map_err(|cause| Error::NotApplied(Causes::of("earlier releases", cause)))?;
     let timeout = deadline.saturating_duration_since(Instant::now());
-    client.with_timeout(timeout).revoke_lease(lease).await
+    client.with_timeout(timeout).revoke_own_lease(lease).await
 }
 
 /// `ap`: revokes a lease on all servers. Retries until at least one responds or the client's

@@ -13,6 +13,7 @@
 //! - While the lease is valid, each sleep and request is limited to the time that remains. Silent
 //!   servers therefore cannot delay the notification of a loss.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{FailureReason, KEEP_ALIVE_LEN_MAX, KeepAliveReply, Token, TokenDigest};
@@ -119,9 +120,9 @@ impl LeaseRenewer {
     /// the loss of the whole lease.
     async fn send_keep_alive(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
         let client = &self.client;
-        let id = self.id();
+        let lease = self.own_lease();
         let seen_conflicts = self.bindings().seen_conflicts();
-        let call = Call::keep_alive_reply(client.mode(), &id, tokens, &seen_conflicts);
+        let call = Call::keep_alive_reply(client.mode(), &lease.id, tokens, &seen_conflicts);
 
         // A slow server must not use up the lease, so the next one is asked too (protocol H10).
         let time_limit = client.options().timeout.max(KEEP_ALIVE_TIMEOUT).min(self.remaining());
@@ -136,6 +137,7 @@ impl LeaseRenewer {
 
         match response.value {
             Ok(reply) => {
+                lease.confirm(&response.provenance);
                 self.unsure_server.send_replace(UnsureServer::new(server, standing));
                 self.change_bindings(|bindings| bindings.apply_keep_alive(&reply));
                 Ok(reply)
@@ -159,8 +161,8 @@ impl LeaseRenewer {
 
         let lease = self.create_replacement().await;
         *self.validity() = lease.validity;
-        self.id.send_replace(lease.id.clone());
-        self.report(ClientEvent::LeaseReplaced(lease.id));
+        self.lease.send_replace(Arc::new(lease.own));
+        self.report(ClientEvent::LeaseReplaced(self.id()));
         self.unsure_server.send_replace(lease.unsure_server);
         self.repair_now.notify_one();
     }

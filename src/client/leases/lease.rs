@@ -25,6 +25,7 @@ use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
 use crate::error::{Cause, Causes, Error};
 use crate::event::LeaseLoss;
+use crate::transport::epoch::OwnLease;
 use crate::transport::options::deadline_in;
 
 impl Client {
@@ -262,7 +263,7 @@ impl Lease {
     /// Stops restoring an entry without deleting it, so that another lease can take it over
     /// without a gap. Until then, the entry lasts as long as the current lease.
     pub fn forget(&self, granted: &GrantedEntry) {
-        self.renewer.bindings().release(&granted.entry.holder);
+        self.renewer.bindings().forget(&granted.entry.holder);
     }
 
     /// Revokes the lease, which deletes everything bound to it.
@@ -289,7 +290,7 @@ impl Lease {
             // No server has been able to create the replacement lease, so a revocation would only
             // time out.
             Mode::Cp if is_replaceable && is_lost => Ok(DeleteOutcome::Before),
-            Mode::Cp => ending::revoke_in_turn(client, &id).await,
+            Mode::Cp => ending::revoke_in_turn(client, &self.own_lease()).await,
             Mode::Ap if is_lost => {
                 ending::revoke_lost(client, &leases).await;
                 Ok(DeleteOutcome::Before)
@@ -311,6 +312,10 @@ impl Lease {
             Err(error) if is_replaceable && lacks_lease(&error) => Ok(DeleteOutcome::Before),
             result => result.map_err(ending::retried_later),
         }
+    }
+
+    pub(crate) fn own_lease(&self) -> Arc<OwnLease> {
+        self.renewer.own_lease()
     }
 
     /// Disables the automatic rejoin of removed members.
@@ -348,21 +353,21 @@ impl Lease {
         };
         let _guard = self.lock_entry(&holder, deadline).await?;
 
-        let mut ids = renewer.id.subscribe();
+        let mut leases = renewer.lease.subscribe();
         loop {
-            let lease = ids.borrow_and_update().clone();
+            let lease = leases.borrow_and_update().clone();
             let time_left = deadline.saturating_duration_since(Instant::now());
             let client = renewer.client.with_timeout(time_left);
-            match renewer.write_entry(&client, &action, &lease, Purpose::Bind).await {
+            match renewer.write_entry(&client, &holder, &action, &lease, Purpose::Bind).await {
                 Ok(granted) => {
-                    let state = renewer.bindings().bind(&granted.entry, action, &lease);
+                    let state = renewer.bindings().bind(&granted.entry, action, &lease.id);
                     return Ok(BoundEntry { granted, state });
                 }
                 Err(error) if lacks_lease(&error) && renewer.recovery == Recovery::BindAgain => {
                     // The keep-alive makes the background task notice the loss, and replace the
                     // lease.
                     renewer.renew_now.notify_one();
-                    if timeout_at(deadline, ids.changed()).await.is_err() {
+                    if timeout_at(deadline, leases.changed()).await.is_err() {
                         return Err(error);
                     }
                 }
@@ -410,8 +415,11 @@ impl Drop for Lease {
 
         // Without a runtime, the lease can only expire.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let leases = self.renewer.bindings().all_leases(&self.id());
-        for lease in leases.into_iter().rev() {
+        let current = self.own_lease();
+        let leases = self.renewer.bindings().all_leases(&current.id);
+        for id in leases.into_iter().rev() {
+            let lease =
+                if id == current.id { current.clone() } else { Arc::new(OwnLease::new(id)) };
             let client = self.renewer.client.clone();
             runtime.spawn(ending::revoke_eventually(client, lease, self.ttl()));
         }

@@ -22,10 +22,11 @@ use super::status::Recovery;
 use super::validity::LeaseValidity;
 use crate::client::Client;
 use crate::clock::BootInstant;
-use crate::entries::{GrantedEntry, granted};
+use crate::entries::{GrantedEntry, ended, granted};
 use crate::error::Error;
 use crate::event::{ClientEvent, LeaseLoss, MoveReason};
 use crate::transport::call::{Call, Resend};
+use crate::transport::epoch::OwnLease;
 use crate::transport::failover::ServerPosition;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 
@@ -41,7 +42,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// - Only the keep-alive loop replaces the lease, and only after it was lost. The response to a
 ///   keep-alive therefore always refers to the current lease, whereas any other response may refer
 ///   to a previous lease.
-/// - With [`Recovery::Never`], `id` never changes, and `final_loss` is set at most once. Otherwise
+/// - With [`Recovery::Never`], `lease` never changes, and `final_loss` is set at most once. Otherwise
 ///   `final_loss` is never set.
 #[derive(Debug)]
 pub(super) struct LeaseRenewer {
@@ -49,8 +50,8 @@ pub(super) struct LeaseRenewer {
     pub recovery: Recovery,
     pub ttl: Duration,
     /// The current lease, or the lost one until it is replaced.
-    pub id: watch::Sender<LeaseId>,
-    /// The deadline of the lease in `id`.
+    pub lease: watch::Sender<Arc<OwnLease>>,
+    /// The deadline of `lease`.
     validity: Mutex<LeaseValidity>,
     /// The permanent loss of the lease, for which the application can wait.
     pub final_loss: watch::Sender<Option<LeaseLoss>>,
@@ -98,9 +99,13 @@ impl LeaseRenewer {
     /// Takes over a lease that has this TTL, and that its creator no longer keeps alive.
     pub async fn resume(client: &Client, id: &LeaseId, ttl: Duration) -> Result<Self, Error> {
         let sent = client.env().now();
-        let reply = client.keep_alive(id, &[]).await?;
+        let reply = client.call(Call::keep_alive_reply(client.mode(), id, &[], &[])).await?;
+        let own = OwnLease::new(id.clone());
+        own.confirm(&reply.provenance);
+
+        let reply = reply.value.map_err(Error::rejected)?;
         let validity = LeaseValidity::new(sent, Duration::from_millis(reply.expires_in_ms));
-        let lease = NewLease { id: id.clone(), ttl, validity, unsure_server: None };
+        let lease = NewLease { own, ttl, validity, unsure_server: None };
         Ok(Self::new(client, lease, Recovery::BindAgain))
     }
 
@@ -109,7 +114,7 @@ impl LeaseRenewer {
             client: client.clone(),
             recovery,
             ttl: lease.ttl,
-            id: watch::Sender::new(lease.id),
+            lease: watch::Sender::new(Arc::new(lease.own)),
             validity: Mutex::new(lease.validity),
             final_loss: watch::Sender::new(None),
             bindings: Mutex::new(Bindings::new(recovery)),
@@ -134,7 +139,11 @@ impl LeaseRenewer {
 /// Access to the state.
 impl LeaseRenewer {
     pub fn id(&self) -> LeaseId {
-        self.id.borrow().clone()
+        self.lease.borrow().id.clone()
+    }
+
+    pub fn own_lease(&self) -> Arc<OwnLease> {
+        self.lease.borrow().clone()
     }
 
     /// Returns the time until the deadline, or zero if the current lease is lost.
@@ -192,21 +201,23 @@ impl LeaseRenewer {
     pub async fn write_entry(
         &self,
         client: &Client,
+        holder: &Holder,
         action: &Action,
-        to: &LeaseId,
+        to: &OwnLease,
         purpose: Purpose,
     ) -> Result<GrantedEntry, Error> {
         let begun = client.env().now();
         let mut action = action.clone();
         if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
-            *lease = Some(to.clone());
+            *lease = Some(to.id.clone());
         }
 
+        let _write = EntryWrite { renewer: self, holder, lease: to, epoch: to.epoch() };
         let call = match purpose {
             Purpose::Bind => Call::execute(client.mode(), &action),
             Purpose::Restore => Call::restore(client.mode(), &action),
         };
-        let result = client.call(call).await.and_then(granted);
+        let result = client.call(to.adopt(client.mode(), &action, call)).await.and_then(granted);
 
         // If a previous lease of this client still has the name, hand the name over. The condition
         // fails if anybody else has taken the name meanwhile.
@@ -216,7 +227,7 @@ impl LeaseRenewer {
         {
             let handover = action.with_condition(Condition::Token(current.token));
             let client = client.with_timeout(time_left(client, begun));
-            return client.execute(&handover).await.and_then(granted);
+            return client.execute_under(to, &handover).await.and_then(granted);
         }
         result
     }
@@ -227,9 +238,17 @@ impl LeaseRenewer {
         holder: &Holder,
         token: Token,
     ) -> Result<DeleteOutcome, Error> {
-        match holder {
-            Holder::Owner(name, _) => self.client.unregister(name, token).await,
-            Holder::Member(group, member) => self.client.leave(group, member, token).await,
+        let token = Some(token);
+        let action = match holder.clone() {
+            Holder::Owner(name, _) => Action::Unregister { name, token },
+            Holder::Member(group, member) => Action::Leave { group, member, token },
+        };
+
+        // The epoch shuts out the abandoned attempts that could bring the entry back.
+        match self.client.execute_under(&self.own_lease(), &action).await.and_then(ended) {
+            // The lease has ended, so the entry that is left belongs to another one.
+            Err(error) if lacks_lease(&error) => Ok(DeleteOutcome::Before),
+            result => result,
         }
     }
 
@@ -237,6 +256,24 @@ impl LeaseRenewer {
     pub fn retry_pause(&self) -> Duration {
         let longest = (self.ttl / RETRY_DIVISOR).clamp(RETRY_MIN, RETRY_MAX);
         longest.mul_f64(self.client.env().jitter(0.5..1.0))
+    }
+}
+
+/// A write of an entry that is in progress. If an attempt was abandoned by the time that it is
+/// dropped, that attempt may still be applied, and the entry is remembered (protocol C6).
+struct EntryWrite<'a> {
+    renewer: &'a LeaseRenewer,
+    holder: &'a Holder,
+    lease: &'a OwnLease,
+    /// The lease's epoch when the write began.
+    epoch: u64,
+}
+
+impl Drop for EntryWrite<'_> {
+    fn drop(&mut self) {
+        if self.lease.epoch() != self.epoch {
+            self.renewer.bindings().add_abandoned(self.holder);
+        }
     }
 }
 
@@ -266,7 +303,7 @@ impl UnsureServer {
 
 /// A lease that a server has just created or confirmed.
 pub(super) struct NewLease {
-    pub id: LeaseId,
+    pub own: OwnLease,
     ttl: Duration,
     pub validity: LeaseValidity,
     /// The server that has responded, if it was unsure.
@@ -276,7 +313,7 @@ pub(super) struct NewLease {
 impl NewLease {
     pub async fn create(client: &Client, ttl: Duration) -> Result<Self, Error> {
         let id = match client.mode() {
-            // A client-chosen id makes the request idempotent.
+            // All attempts create the same lease. A late one can leave only an empty lease.
             Mode::Cp => Some(random_id(client)),
             // A server-chosen id encodes where the lease was created, so that another node can tell
             // that it has not heard of the lease yet.
@@ -286,8 +323,10 @@ impl NewLease {
         // The deadline counts from before the request, because the response may be delayed.
         let sent = client.env().now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl, Resend::Hedged).await?;
+        let own = OwnLease::new(reply.value.lease);
+        own.confirm(&reply.provenance);
         Ok(Self {
-            id: reply.value.lease,
+            own,
             ttl: reply.value.ttl,
             validity: LeaseValidity::new(sent, reply.value.ttl),
             unsure_server: UnsureServer::new(server, Standing::of(&reply.provenance)),

@@ -1,11 +1,12 @@
 //! Makes the entries of a lease what the application wants them to be (protocol H2, H11, H12).
 //!
 //! Keep-alives only detect differences, and record them in the lease's `Bindings`. The repair runs
-//! after each keep-alive, and removes three kinds of difference:
+//! after each keep-alive, and removes four kinds of difference:
 //!
 //! - A *missing* entry, for example of a lease that was replaced, is bound again.
 //! - A *stray*, which is a grant that nobody uses but that may still exist, is deleted.
 //! - Outdated metadata, whose last update was lost with an `ap` server, is written again.
+//! - A grant that `ap` has made for an abandoned attempt, and that nobody holds, is deleted.
 //!
 //! Each repair locks its entry, so that it cannot overtake a newer write of the application. A
 //! repair also yields to a *later twin*: another process that has since joined as the same member.
@@ -13,12 +14,15 @@
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use quorate_api::{Condition, Entry, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection};
+use quorate_api::{
+    Condition, Entry, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token,
+};
 use tokio::time::{sleep, timeout};
 
 use super::entry_locks::EntryGuard;
 use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 use crate::error::{Cause, Error};
+use crate::transport::epoch::OwnLease;
 
 /// Maximum time by which deleting an abandoned grant delays the report that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +56,7 @@ impl LeaseRenewer {
             return Ok(());
         }
 
-        let lease = self.id();
+        let lease = self.own_lease();
         let missing = self.bindings().missing();
         repair_each(missing, |holder| self.bind_again(holder, &lease)).await?;
 
@@ -70,9 +74,9 @@ impl LeaseRenewer {
     }
 
     /// Registers or joins a missing entry again. A name that has another owner by now is lost.
-    async fn bind_again(&self, holder: Holder, lease: &LeaseId) -> Result<(), Error> {
+    async fn bind_again(&self, holder: Holder, lease: &OwnLease) -> Result<(), Error> {
         let _guard = self.locks.lock(&holder).await;
-        if self.has_later_twin(&holder, lease).await? {
+        if self.has_later_twin(&holder, &lease.id).await? {
             self.change_bindings(|bindings| bindings.leave_to_twin(&holder));
             return Ok(());
         }
@@ -80,13 +84,13 @@ impl LeaseRenewer {
         // During the waits above, the application may have released or bound the entry, and the
         // lease may have been lost.
         let Some(action) = self.bindings().action_if_missing(&holder) else { return Ok(()) };
-        if self.bindings().is_previous_lease(lease) {
+        if self.bindings().is_previous_lease(&lease.id) {
             return Ok(());
         }
 
-        match self.write_entry(&self.client, &action, lease, Purpose::Restore).await {
+        match self.write_entry(&self.client, &holder, &action, lease, Purpose::Restore).await {
             Ok(granted) => {
-                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease));
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, &lease.id));
             }
             Err(error) => {
                 let Some(Rejection::NameTaken { current }) = error.rejection() else {
@@ -136,11 +140,15 @@ impl LeaseRenewer {
         }
     }
 
-    /// Lists the lease's entries, and writes outdated metadata again. Returns the entries as they
-    /// were listed.
+    /// Lists the lease's entries, writes outdated metadata again, and deletes the grants of
+    /// abandoned attempts. Returns the entries as they were listed.
     pub async fn restore_meta(&self) -> Result<Vec<Entry>, Error> {
-        let lease = self.id();
-        let query = Query::Lease { lease: lease.clone(), page: Page::default() };
+        if self.client.mode() == Mode::Cp {
+            self.shut_out_abandoned_attempts().await?;
+        }
+
+        let lease = self.own_lease();
+        let query = Query::Lease { lease: lease.id.clone(), page: Page::default() };
         let QueryResult::Lease(status) = self.client.query_all(query).await?.value else {
             return Ok(Vec::new());
         };
@@ -150,25 +158,61 @@ impl LeaseRenewer {
         Ok(status.entries)
     }
 
-    /// Repeats the application's last write of an entry.
-    async fn write_again(&self, entry: Entry, lease: &LeaseId) -> Result<(), Error> {
+    /// `cp`: brings the lease's epoch to the table, so that no abandoned attempt can add an entry
+    /// after the entries were listed. Only a write carries an epoch, so this deletes a grant that
+    /// cannot exist.
+    async fn shut_out_abandoned_attempts(&self) -> Result<(), Error> {
+        let Some(holder) = self.bindings().take_abandoned() else { return Ok(()) };
+        match self.delete_grant(&holder, Token::Cp(0)).await {
+            Err(error) if error.is_transient() => {
+                self.bindings().add_abandoned(&holder);
+                Err(error)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Repeats the application's last write of an entry, or its release.
+    async fn write_again(&self, entry: Entry, lease: &OwnLease) -> Result<(), Error> {
         let _guard = self.locks.lock(&entry.holder).await;
-        if self.has_later_twin(&entry.holder, lease).await? {
+        if self.bindings().is_unwanted(&entry.holder) {
+            return self.delete_late_grant(&entry).await;
+        }
+        if self.has_later_twin(&entry.holder, &lease.id).await? {
             return Ok(());
         }
 
         // The condition keeps the write from registering a name that has just been deleted.
         let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
         let action = action.with_condition(Condition::Token(entry.token));
-        match self.write_entry(&self.client, &action, lease, Purpose::Restore).await {
+        match self.write_entry(&self.client, &entry.holder, &action, lease, Purpose::Restore).await
+        {
             Ok(granted) => {
-                self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease));
+                self.change_bindings(|bindings| bindings.bind_again(granted.entry, &lease.id));
             }
             // If the entry has been lost, the next keep-alive finds out.
             Err(Error::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    /// Deletes a grant of an abandoned attempt. The caller has locked the entry.
+    async fn delete_late_grant(&self, entry: &Entry) -> Result<(), Error> {
+        // The deletion would also hit the grant of a twin, which is not this lease's to delete
+        // (protocol A7).
+        let shown = match &entry.holder {
+            Holder::Owner(name, _) => self.client.whereis(name).await?,
+            Holder::Member(group, member) => self.client.membership(group, member).await?,
+        };
+        if shown.is_some_and(|shown| shown.holder == entry.holder && shown.lease != entry.lease) {
+            return Ok(());
+        }
+
+        match self.delete_grant(&entry.holder, entry.token).await {
+            Ok(_) | Err(Error::Rejected(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Looks a member up, and returns whether a later twin has the membership. False for a name.

@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::entries::{IntoIdent, ListPage, ended, ident, unexpected_outcome, unexpected_result};
 use crate::error::Error;
 use crate::transport::call::{Call, Resend};
+use crate::transport::epoch::OwnLease;
 use crate::transport::failover::ServerPosition;
 
 /// A lease that was created by [`Client::create_lease`].
@@ -35,9 +36,8 @@ impl Client {
         id: Option<&LeaseId>,
         ttl: Duration,
     ) -> Result<CreatedLease, Error> {
-        // A hedged request goes to a second server while the first may still apply it. With a fixed
-        // id, that late duplicate could bring back a lease that the caller has revoked.
-        let resend = if id.is_none() { Resend::Hedged } else { Resend::Always };
+        // With a chosen id, a late duplicate could bring back a lease that the caller has revoked.
+        let resend = if id.is_none() { Resend::Hedged } else { Resend::IfNotApplied };
         let (reply, _server) = self.create_lease_at(id, ttl, resend).await?;
         Ok(reply.value)
     }
@@ -54,7 +54,6 @@ impl Client {
             ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
             credential: None,
         };
-        // A retry is always safe, because an orphaned lease holds no entries and simply expires.
         let call = Call { resend, ..Call::execute(self.mode(), &action) };
         let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
 
@@ -86,6 +85,21 @@ impl Client {
         lease: impl IntoIdent<LeaseId>,
     ) -> Result<DeleteOutcome, Error> {
         ended(self.execute(&Action::RevokeLease { lease: ident(lease)?, by: None }).await?)
+    }
+
+    /// Executes a command under a lease that this client keeps alive.
+    pub(crate) async fn execute_under(
+        &self,
+        lease: &OwnLease,
+        action: &Action,
+    ) -> Result<Reply<Outcome>, Error> {
+        self.call(lease.adopt(self.mode(), action, Call::execute(self.mode(), action))).await
+    }
+
+    /// Revokes a lease that this client has kept alive.
+    pub(crate) async fn revoke_own_lease(&self, lease: &OwnLease) -> Result<DeleteOutcome, Error> {
+        let action = Action::RevokeLease { lease: lease.id.clone(), by: None };
+        ended(self.execute_under(lease, &action).await?)
     }
 
     /// Returns a live lease, with a page of the entries bound to it.

@@ -28,6 +28,7 @@ use serde_json::value::RawValue;
 
 use super::access::AccessToken;
 use super::connection::Response;
+use super::epoch::OwnLease;
 use super::options::CallOptions;
 use super::request::{self, BODY_CAPACITY, PreparedRequest};
 use super::response;
@@ -61,6 +62,8 @@ pub struct Call<'a, T, E> {
     pub(crate) target: Target,
     /// The access token to send instead of the client's own.
     pub(crate) token: Option<&'a AccessToken>,
+    /// The lease whose epoch each attempt carries.
+    pub(crate) lease: Option<&'a OwnLease>,
 }
 
 impl<T, E> fmt::Debug for Call<'_, T, E> {
@@ -81,7 +84,7 @@ type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Syn
 pub(crate) enum Resend {
     /// Only if the attempt was certainly not applied.
     IfNotApplied,
-    /// Even if the attempt may have been applied, because the request is idempotent (protocol C6).
+    /// Even if the attempt may have been applied, because it is harmless however late (protocol C6).
     Always,
     /// Even while the attempt is under way, because a late duplicate is harmless (protocol H10).
     Hedged,
@@ -125,6 +128,7 @@ impl<'a, T, E> Call<'a, T, E> {
             resend,
             target: Target::AnyNode,
             token: None,
+            lease: None,
         }
     }
 
@@ -137,9 +141,9 @@ impl<'a, T, E> Call<'a, T, E> {
         T: 'a,
         E: 'a,
     {
-        let Call { request, read, resend, target, token } = self;
+        let Call { request, read, resend, target, token, lease } = self;
         let read = Box::new(move |response: &Response| convert(read(response), response));
-        Call { request, read, resend, target, token }
+        Call { request, read, resend, target, token, lease }
     }
 
     /// Sends the request with this access token, which may be empty, and never with the client's
@@ -308,7 +312,9 @@ impl<'a> Call<'a, (), ()> {
     ) -> Call<'a, RevokedLeasesBody, CommandError> {
         let after = after_parameter(after);
         let path = format!("/v1/{mode}/credentials/{}/leases?{after}", quote(credential.as_str()));
-        change(Target::AnyNode, Method::DELETE, path, NO_BODY)
+
+        // An abandoned attempt could revoke leases that were created in the meantime.
+        change(Target::AnyNode, Method::DELETE, path, NO_BODY).at_most_once()
     }
 
     /// Sends a JSON message to a name or group, and returns the number of inboxes that received it.

@@ -8,6 +8,7 @@
 //! - [`server_client`]: one attempt at one server, over a [`connection`] from its [`pool`]
 //! - [`leader`]: takes a membership change to the leader
 //! - [`failover`]: chooses the server of each attempt, with a [`backoff`] between the rounds
+//! - [`epoch`]: keeps the abandoned attempts under a lease from undoing later writes
 //! - [`agreement`]: decides when a rejection by some of the servers is final
 //! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
@@ -36,6 +37,7 @@ pub(crate) mod call;
 pub(crate) mod connection;
 pub(crate) mod endpoint;
 pub(crate) mod env;
+pub(crate) mod epoch;
 pub(crate) mod failover;
 mod health_check;
 mod leader;

@@ -111,6 +111,11 @@ impl ServerClient {
         call: &Call<'_, T, E>,
         options: &CallOptions,
     ) -> Result<T, E> {
+        if let Some(lease) = call.lease {
+            // Boxed, so that the future of any other request does not grow.
+            return Box::pin(lease.send(self, call, options)).await;
+        }
+
         let prepared = (call.request)(options)?;
         let response =
             self.exchange(prepared, call.token, options).await.map_err(E::from_command_error)?;
@@ -118,7 +123,7 @@ impl ServerClient {
     }
 
     /// Sends one request and reads the whole response, within `options.timeout`.
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         prepared: PreparedRequest,
         token: Option<&AccessToken>,

@@ -10,7 +10,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_api::{LeaseId, Rejection, Token};
+use quorate_api::{Rejection, Token};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,6 +21,7 @@ use super::worker::PoolWorker;
 use crate::leases::ending::revoke_eventually;
 use crate::recipes::election::{Election, HeldEntry};
 use crate::recipes::error::{RecipeError, may_retry};
+use crate::transport::epoch::OwnLease;
 
 /// The time that the local copy gets to catch up when another worker has claimed a shard first.
 const RACE_PAUSE: Duration = Duration::from_millis(50);
@@ -84,7 +85,7 @@ impl Claim {
 
         let pause = match claimed {
             Ok(name) => {
-                let lease = name.lease().id();
+                let lease = name.lease().own_lease();
                 let mut task = self.run_handler(worker, name, handler).await;
 
                 // A task that cannot be cancelled keeps its name alive, through `while_holding`.
@@ -186,10 +187,10 @@ impl Claim {
 
 /// Revokes the lease of a claim whose handler has ended. After a failure, the client keeps trying
 /// in the background (protocol H12).
-async fn release(worker: &PoolWorker<'_>, lease: LeaseId) {
+async fn release(worker: &PoolWorker<'_>, lease: Arc<OwnLease>) {
     let client = &worker.pool.client;
     let turn = timeout(client.options().timeout, worker.requests.acquire()).await;
-    let is_revoked = turn.is_ok() && client.revoke_lease(&lease).await.is_ok();
+    let is_revoked = turn.is_ok() && client.revoke_own_lease(&lease).await.is_ok();
     if !is_revoked {
         tokio::spawn(revoke_eventually(client.clone(), lease, worker.pool.ttl));
     }

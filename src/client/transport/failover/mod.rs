@@ -10,9 +10,10 @@
 //! - A *local rejection*, such as `unauthorized`, may be due to one server's configuration. The
 //!   request then asks the other servers for their [`Agreement`].
 //!
-//! For example, a join has 8 s and three servers. Server 1 is silent for its share of 4 s, and may
-//! have applied the join. A join is idempotent, so the client probes servers 2 and 3, and retries
-//! at the first that responds. If all retries fail, the outcome is unknown because of server 1.
+//! For example, a lease's join has 8 s and three servers. Server 1 is silent for its share of 4 s,
+//! and may apply the join. A higher epoch makes a retry safe, so the client probes servers 2 and 3,
+//! and retries at the first that responds. If all retries fail, the outcome is unknown because of
+//! server 1.
 //!
 //! [`servers`] has the state that all requests share, [`responsive`] skips silent servers, and
 //! [`failures`] combines the failed attempts into one error.
