@@ -16,8 +16,7 @@
 //!
 //! [`KeepAliveResultBody`] is the exception. It is one item of a [`KeptAliveEachBody`], and holds
 //! either the fields of a [`KeptAliveBody`] or an error. A new field of the response therefore
-//! usually belongs in both types. Both are converted to and from [`KeepAliveReply`], whose own
-//! encoding is frozen.
+//! usually belongs in both types. Both are converted to and from [`KeepAliveReply`].
 
 use std::borrow::Cow;
 

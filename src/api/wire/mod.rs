@@ -20,7 +20,7 @@
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: percent-encoding, header names, host names
 //!
-//! Unlike the frozen types of `model`, these bodies can gain fields:
+//! These bodies can gain fields:
 //!
 //! - Clients ignore unknown fields in a response. Give a new field `#[serde(default)]`, so that a
 //!   new client can still read the responses of an older server.

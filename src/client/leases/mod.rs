@@ -23,3 +23,5 @@ mod repair;
 pub(crate) mod requests;
 pub(crate) mod status;
 mod validity;
+
+pub(crate) use crate::transport::epoch::OwnLease;

@@ -42,8 +42,8 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// - Only the keep-alive loop replaces the lease, and only after it was lost. The response to a
 ///   keep-alive therefore always refers to the current lease, whereas any other response may refer
 ///   to a previous lease.
-/// - With [`Recovery::Never`], `lease` never changes, and `final_loss` is set at most once. Otherwise
-///   `final_loss` is never set.
+/// - With [`Recovery::Never`], `lease` never changes, and `final_loss` is set at most once.
+///   Otherwise `final_loss` is never set.
 #[derive(Debug)]
 pub(super) struct LeaseRenewer {
     pub client: Client,
@@ -217,7 +217,7 @@ impl LeaseRenewer {
             Purpose::Bind => Call::execute(client.mode(), &action),
             Purpose::Restore => Call::restore(client.mode(), &action),
         };
-        let result = client.call(to.adopt(client.mode(), &action, call)).await.and_then(granted);
+        let result = client.call(call.under(to, client.mode(), &action)).await.and_then(granted);
 
         // If a previous lease of this client still has the name, hand the name over. The condition
         // fails if anybody else has taken the name meanwhile.

@@ -84,7 +84,7 @@ type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Syn
 pub(crate) enum Resend {
     /// Only if the attempt was certainly not applied.
     IfNotApplied,
-    /// Even if the attempt may have been applied, because it is harmless however late (protocol C6).
+    /// Even if the attempt may have been applied, because a late one is harmless (protocol C6).
     Always,
     /// Even while the attempt is under way, because a late duplicate is harmless (protocol H10).
     Hedged,
@@ -144,6 +144,12 @@ impl<'a, T, E> Call<'a, T, E> {
         let Call { request, read, resend, target, token, lease } = self;
         let read = Box::new(move |response: &Response| convert(read(response), response));
         Call { request, read, resend, target, token, lease }
+    }
+
+    /// Makes the call of this action a write under a lease, which fails over if that is safe.
+    pub(crate) fn under(self, lease: &'a OwnLease, mode: Mode, action: &Action) -> Self {
+        let resend = Resend::if_idempotent(lease.may_resend(mode, action));
+        Self { resend, lease: Some(lease), ..self }
     }
 
     /// Sends the request with this access token, which may be empty, and never with the client's

@@ -7,19 +7,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
-use hyper::header::HeaderName;
-use quorate_api::{
-    Action, Code, LeaseEpoch, LeaseId, Mode, Outcome, Provenance, Reply, header, read,
-};
-use tokio::time::Instant;
-
-use super::call::{Call, Resend};
-use super::connection::Response;
-use super::options::{CallOptions, deadline_in};
-use super::server_client::ServerClient;
-use crate::error::{CallError, Cause, CommandError};
-
-const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
+use quorate_api::{Action, LeaseEpoch, LeaseId, Mode, Provenance};
 
 /// A lease that this client keeps alive.
 ///
@@ -49,87 +37,54 @@ impl OwnLease {
         self.epoch.load(SeqCst)
     }
 
-    /// Makes a call of this action a write under the lease, which fails over if that is safe.
-    pub fn adopt<'a>(
-        &'a self,
-        mode: Mode,
-        action: &Action,
-        call: Call<'a, Reply<Outcome>, CommandError>,
-    ) -> Call<'a, Reply<Outcome>, CommandError> {
+    /// Returns whether an action under this lease may be sent again after an abandoned attempt.
+    pub fn may_resend(&self, mode: Mode, action: &Action) -> bool {
         // `ap` repairs the effect of a late attempt instead. A late revocation needs neither,
         // because no later lease gets the same random id.
         let is_protected = self.incarnation.load(SeqCst) > 0
             || mode == Mode::Ap
             || matches!(action, Action::RevokeLease { .. });
-        let may_resend = is_protected && action.retry_is_safe_under(&self.id);
-
-        let resend = if may_resend { Resend::Always } else { call.resend };
-        Call { resend, lease: Some(self), ..call }
+        action.retry_is_safe() || (is_protected && action.retry_is_safe_under(&self.id))
     }
 
-    /// Sends a write to one server. If the lease's epoch has been raised meanwhile, by another
-    /// write or by an earlier process, the write was not applied, and is sent again.
-    pub(super) async fn send<T, E: CallError>(
-        &self,
-        server: &ServerClient,
-        call: &Call<'_, T, E>,
-        options: &CallOptions,
-    ) -> Result<T, E> {
-        let deadline = deadline_in(options.timeout);
-        loop {
-            let timeout = deadline.saturating_duration_since(Instant::now());
-            let options = CallOptions { timeout, ..options.clone() };
-            let mut request = (call.request)(&options)?;
-
-            let mut attempt = Attempt { lease: self, epoch: self.epoch(), is_settled: false };
-            let incarnation = self.incarnation.load(SeqCst);
-            if incarnation > 0 {
-                let epoch =
-                    LeaseEpoch { lease: self.id.clone(), incarnation, epoch: attempt.epoch };
-                request.headers.push((EPOCH, epoch.to_string()));
-            }
-
-            let result = match server.exchange(request, call.token, &options).await {
-                Ok(response) => match higher_epoch(&response) {
-                    Some(epoch) if epoch > attempt.epoch => {
-                        self.epoch.fetch_max(epoch, SeqCst);
-                        attempt.is_settled = true;
-                        if Instant::now() < deadline {
-                            continue;
-                        }
-                        Err(CommandError::NotApplied(Cause::TimedOut))
-                    }
-                    _ => (call.read)(&response).map_err(E::into_command_error),
-                },
-                Err(error) => Err(error),
-            };
-
-            attempt.is_settled = !matches!(result, Err(CommandError::Unknown(_)));
-            return result.map_err(E::from_command_error);
-        }
+    pub fn begin_attempt(&self) -> LeaseAttempt<'_> {
+        LeaseAttempt { lease: self, epoch: self.epoch(), is_settled: false }
     }
 }
 
 /// An attempt that may be on its way. Unless it is settled, it counts as abandoned when it is
 /// dropped, which also covers a caller that cancels its write.
-struct Attempt<'a> {
+pub(crate) struct LeaseAttempt<'a> {
     lease: &'a OwnLease,
     epoch: u64,
-    is_settled: bool,
+    /// True once the attempt is known to have no later effect.
+    pub is_settled: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl LeaseAttempt<'_> {
+    /// Returns the epoch to send, if the cluster enforces epochs.
+    pub fn header(&self) -> Option<LeaseEpoch> {
+        match self.lease.incarnation.load(SeqCst) {
+            0 => None,
+            incarnation => {
+                Some(LeaseEpoch { lease: self.lease.id.clone(), incarnation, epoch: self.epoch })
+            }
+        }
+    }
+
+    /// Adopts the epoch with which the table has rejected this attempt. Another write, or an
+    /// earlier process, has raised it. Returns false unless it is higher than the attempt's.
+    pub fn adopt(&mut self, epoch: u64) -> bool {
+        self.lease.epoch.fetch_max(epoch, SeqCst);
+        self.is_settled = epoch > self.epoch;
+        self.is_settled
+    }
+}
+
+impl Drop for LeaseAttempt<'_> {
     fn drop(&mut self) {
         if !self.is_settled {
             self.lease.epoch.fetch_max(self.epoch.saturating_add(1), SeqCst);
         }
     }
-}
-
-/// Returns the lease's epoch, if the response rejects a write for having a lower one.
-fn higher_epoch(response: &Response) -> Option<u64> {
-    if response.status != Code::EpochStale.row().status {
-        return None;
-    }
-    read::problem(Mode::Cp, &response.body).ok()?.epoch
 }

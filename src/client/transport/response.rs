@@ -66,6 +66,14 @@ pub(super) fn parse_write<T>(
     with_headers(mode, response, Err(rejection)).map_err(CommandError::Unknown)
 }
 
+/// Returns the epoch of a lease, if the response rejects a write for having a lower one.
+pub(super) fn higher_epoch(response: &Response) -> Option<u64> {
+    if response.status != Code::EpochStale.row().status {
+        return None;
+    }
+    read::problem(Mode::Cp, &response.body).ok()?.epoch
+}
+
 /// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
 pub(super) fn parse_change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
     if is_success(response) {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{AUTHORIZATION, HOST};
+use hyper::header::{AUTHORIZATION, HOST, HeaderName};
 use hyper::http::response::Parts;
 use hyper::{Method, Request};
 use quorate_api::header;
@@ -30,12 +30,16 @@ use super::call::{Call, Target};
 use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::endpoint::{Endpoint, UrlError};
 use super::env::ClientEnv;
+use super::epoch::OwnLease;
 use super::health_check;
 use super::options::{CallOptions, deadline_in};
 use super::pool::ConnectionPool;
 use super::reload::Reloadable;
 use super::request::PreparedRequest;
+use super::response;
 use crate::error::{CallError, Cause, CommandError, IoError};
+
+const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 
 /// A client of one server. It pools its connections, and supports any number of concurrent
 /// requests.
@@ -113,7 +117,7 @@ impl ServerClient {
     ) -> Result<T, E> {
         if let Some(lease) = call.lease {
             // Boxed, so that the future of any other request does not grow.
-            return Box::pin(lease.send(self, call, options)).await;
+            return Box::pin(self.request_under(lease, call, options)).await;
         }
 
         let prepared = (call.request)(options)?;
@@ -122,8 +126,39 @@ impl ServerClient {
         (call.read)(&response)
     }
 
+    /// Sends a write with the epoch of its lease. A write whose epoch is stale was not applied, and
+    /// is sent again (protocol C6).
+    async fn request_under<T, E: CallError>(
+        &self,
+        lease: &OwnLease,
+        call: &Call<'_, T, E>,
+        options: &CallOptions,
+    ) -> Result<T, E> {
+        let deadline = deadline_in(options.timeout);
+        let mut options = options.clone();
+        loop {
+            let mut prepared = (call.request)(&options)?;
+            let mut attempt = lease.begin_attempt();
+            prepared.headers.extend(attempt.header().map(|epoch| (EPOCH, epoch.to_string())));
+            let response = self.exchange(prepared, call.token, &options).await;
+
+            let table_epoch = response.as_ref().ok().and_then(response::higher_epoch);
+            if table_epoch.is_some_and(|epoch| attempt.adopt(epoch)) {
+                options.timeout = deadline.saturating_duration_since(Instant::now());
+                if options.timeout.is_zero() {
+                    return Err(E::from_command_error(CommandError::NotApplied(Cause::TimedOut)));
+                }
+                continue;
+            }
+
+            let result = response.and_then(|it| (call.read)(&it).map_err(E::into_command_error));
+            attempt.is_settled = !matches!(result, Err(CommandError::Unknown(_)));
+            return result.map_err(E::from_command_error);
+        }
+    }
+
     /// Sends one request and reads the whole response, within `options.timeout`.
-    pub(super) async fn exchange(
+    async fn exchange(
         &self,
         prepared: PreparedRequest,
         token: Option<&AccessToken>,

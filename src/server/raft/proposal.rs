@@ -14,9 +14,8 @@ use quorate_api::{Action, BATCH_LEN_MAX, Command, EPOCH_MAX, TTL_MS_MAX, committ
 use serde::{Deserialize, Serialize};
 
 use crate::limits::SMALL_COMMAND_BYTES;
-use crate::raft::formats::{v3, v4};
+use crate::raft::formats::{Damage, v3, v4};
 use crate::raft::log_command::LogCommand;
-use crate::raft::storage::encoding::Damage;
 
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
 /// fits.

@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::RETRY_PAUSE;
 use super::shares::{PoolMeta, PoolView};
 use super::worker::PoolWorker;
+use crate::leases::OwnLease;
 use crate::leases::ending::revoke_eventually;
 use crate::recipes::election::{Election, HeldEntry};
 use crate::recipes::error::{RecipeError, may_retry};
-use crate::transport::epoch::OwnLease;
 
 /// The time that the local copy gets to catch up when another worker has claimed a shard first.
 const RACE_PAUSE: Duration = Duration::from_millis(50);

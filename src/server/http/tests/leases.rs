@@ -53,6 +53,7 @@ async fn c6_a_write_is_retryable_after_unknown_only_if_a_late_attempt_is_harmles
     let unknown = || CommandFailure::Unknown(FailureReason::Timeout);
     let [cp, ap] = Mode::ALL.map(Scripted::new);
     *cp.outcome.lock().unwrap() = Err(unknown());
+    *cp.batched.lock().unwrap() = Err(unknown());
     *ap.outcome.lock().unwrap() = Err(unknown());
     let server = Server::start(state(cp, ap)).await;
 

@@ -11,3 +11,14 @@
 pub mod pieces;
 pub mod v3;
 pub mod v4;
+
+/// An error for corrupt data.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Damage(pub String);
+
+impl From<postcard::Error> for Damage {
+    fn from(error: postcard::Error) -> Self {
+        Self(error.to_string())
+    }
+}

@@ -29,8 +29,9 @@ use openraft::raft::{
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::raft::formats::Damage;
 use crate::raft::storage::disk_budget::DiskCapacity;
-use crate::raft::storage::encoding::{Damage, as_record};
+use crate::raft::storage::encoding::as_record;
 use crate::raft::storage::log::layout;
 use crate::raft::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 

@@ -18,18 +18,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterMember;
+use crate::raft::formats::Damage;
 use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
-
-/// An error for corrupt data.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Damage(pub String);
-
-impl From<postcard::Error> for Damage {
-    fn from(error: postcard::Error) -> Self {
-        Self(error.to_string())
-    }
-}
 
 /// An openraft value that can be converted to and from a record.
 pub trait Encodable: Sized {

@@ -223,8 +223,8 @@ impl Table {
         results: &mut Vec<CommandResult>,
         events: &mut Events,
     ) {
-        // The epoch is recorded even if every command is rejected. Otherwise the client could be
-        // told that a name is taken, and an abandoned attempt could still be granted it later.
+        // The epoch is recorded even if every command is rejected. Otherwise an abandoned attempt
+        // could be granted a name after its client has learned that the name is taken.
         let fenced = match &write.epoch {
             Some(epoch) => self.leases.record_epoch(epoch, write.by.as_ref()).err(),
             None => None,

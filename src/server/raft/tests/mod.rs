@@ -6,7 +6,7 @@
 //! - [`storage`]: what the log guarantees, and which damage it reports
 //! - [`wal`], [`long_entries`]: crashes in the middle of a write
 //! - [`snapshots`], [`restore`]: snapshots and backups
-//! - [`formats`]: the golden bytes of everything that is stored or sent
+//! - [`formats`], [`stored_formats`]: the golden bytes of everything that is stored or sent
 //!
 //! Single parts of a node:
 //!
@@ -36,6 +36,7 @@ mod restore;
 mod scenarios;
 mod snapshots;
 mod storage;
+mod stored_formats;
 mod wal;
 mod watch;
 mod watch_cluster;

@@ -27,7 +27,7 @@ use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::Events;
-use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote};
+use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote, version_of};
 use crate::tests::clusters::raft::Cluster;
 use crate::tests::clusters::test_env;
 
@@ -57,7 +57,8 @@ fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
         pieces.push(piece.to_vec());
         Ok(())
     };
-    snapshot_format::encode(content, PROTOCOL_VERSION, &mut take).unwrap();
+    snapshot_format::encode(content, version_of(meta(0).last_membership.nodes()), &mut take)
+        .unwrap();
     pieces
 }
 

@@ -12,8 +12,8 @@ use quorate_api::{Action, Command, CredentialName, LeaseId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use super::types::Frozen;
+use crate::raft::formats::Damage;
 use crate::raft::log_command::{LogCommand, Write};
-use crate::raft::storage::encoding::Damage;
 
 /// The first byte of a log command.
 pub const FORMAT: u8 = 4;

@@ -16,8 +16,8 @@ use super::{
     VERSION, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
 };
 use crate::net::identity::PROTOCOL_VERSION;
+use crate::raft::formats::Damage;
 use crate::raft::log_command::{LogCommand, Write};
-use crate::raft::storage::encoding::Damage;
 
 /// The first byte of a log command.
 pub const FORMAT: u8 = 5;

@@ -20,7 +20,7 @@ use quorate_api::{Meta, Revision, Token};
 use serde::de::DeserializeOwned;
 use serde::de::value::{self, StrDeserializer};
 
-use crate::raft::storage::encoding::Damage;
+use crate::raft::formats::Damage;
 
 /// The first cluster version of these formats.
 pub const VERSION: u16 = 4;

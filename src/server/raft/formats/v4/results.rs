@@ -7,8 +7,8 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serializer};
 
 use super::{append, meta_of, meta_text, optional_text, revision_number, text, token_number};
+use crate::raft::formats::Damage;
 use crate::raft::log_command::CommandResult;
-use crate::raft::storage::encoding::Damage;
 
 /// The initial capacity of the buffer for each result. It fits a usual entry.
 const RESULT_LEN_USUAL: usize = 128;

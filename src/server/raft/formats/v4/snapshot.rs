@@ -7,8 +7,8 @@ use minicbor::{Decode, Decoder, Encode};
 use quorate_api::UnixMillis;
 
 use super::{append, meta_of, meta_text, optional_text, text};
+use crate::raft::formats::Damage;
 use crate::raft::formats::pieces::{PieceReader, PieceWriter};
-use crate::raft::storage::encoding::Damage;
 use crate::raft::storage::snapshot_format::SnapshotContent;
 use crate::raft::table::{Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder};
 use crate::raft::types::RemovedNodes;

@@ -35,8 +35,9 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
 use crate::env::disk::DatabaseRow;
+use crate::raft::formats::Damage;
 use crate::raft::proposal::Proposal;
-use crate::raft::storage::encoding::{Damage, Encodable};
+use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, RaftMembership};
 
 /// The version of everything that Raft stores in a data directory. Other versions are rejected.
