@@ -1,4 +1,4 @@
-"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version if it can.
+"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version.
 
 The nodes are in different regions. All clients and agents are those of the previous release.
 """
@@ -15,7 +15,6 @@ from support import PROGRAM, Load, run, until
 
 PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
 CURRENT = [PROGRAM, "serve"]
-NEXT = [os.environ["QUORATE_NEXT"], "serve", "--next-version"]
 ROUND_TRIP = 0.150
 
 
@@ -33,8 +32,7 @@ class Regions(Cluster):
         return [f"127.0.0.1:{port}" for port in ports]
 
     def spawn(self, node):
-        detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip=debug"
-        return self._box.start(*self.program, *self.flags(node), env={"RUST_LOG": detail})
+        return self._box.start(*self.program, *self.flags(node), env={"RUST_LOG": "info,openraft=off"})
 
 
 class Upgrade(ProgramTest):
@@ -140,19 +138,14 @@ class Upgrade(ProgramTest):
     def test_from_the_previous_release(self):
         self.start_under_load(PREVIOUS)
         self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", self.endpoints))
-        # Both releases have the same protocol version, so there is none to raise.
-        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "has version 3, and no server supports a newer one")
+        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "node_unfit.* version above 3")
+        self.raise_version(PREVIOUS, CURRENT, 4)
+
+        # The log and the snapshots now mix both formats.
+        self.restart_after_crash(2, CURRENT)
+        self.restart_far_behind(1, CURRENT)
 
         agent = Agent(self, PROGRAM, "upgraded", "cp", self.endpoints)
         agent.register(Name="api", ID="new", Address="10.0.0.9", Port=80)
         until("an old agent lists a new agent's service", lambda: self.fleet.agents[0].instances("api") == {"new"})
         self.check()
-
-    def test_to_the_next_protocol_version(self):
-        """Only the test build can decode the next version, so the release fails if it is sent any of it."""
-        self.start_under_load(CURRENT)
-        self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, "node_unfit.* version above 3")
-        self.assertIn("a message of the next version", self.logs())
-        self.assertNotIn("a step of the next version", self.logs())
-        self.raise_version(CURRENT, NEXT, 4)
-        self.assertIn("a step of the next version", self.logs())
