@@ -40,8 +40,8 @@ class Client(Session):
 
     A request goes to the server that responded last. If that server cannot serve it, the client
     tries the other servers until `timeout` seconds have passed. A write that may have been applied
-    is retried only if it is idempotent. In `ap`, the client also fails over from an unsure server
-    if a better one is available.
+    is sent again only if its first attempt is harmless at any later time. In `ap`, the client also
+    fails over from an unsure server if a better one is available.
     """
 
     def __init__(

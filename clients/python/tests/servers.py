@@ -118,6 +118,8 @@ class Server:
 
     def __init__(self, handler):
         self.requests = []
+        #: `current.request` is the request that the calling handler serves.
+        self.current = threading.local()
         #: The TLS context for new connections, if any.
         self.tls = None
         self._handler = handler
@@ -144,7 +146,8 @@ class Server:
                 length = [line for line in head.lower().split(b"\r\n") if b"content-length" in line]
                 while length and len(body) < int(length[0].split(b":")[1]):
                     body += connection.recv(65536)
-                self.requests.append((head + b"\r\n\r\n" + body).decode())
+                self.current.request = (head + b"\r\n\r\n" + body).decode()
+                self.requests.append(self.current.request)
                 try:
                     if not self._handler(connection):
                         return

@@ -8,6 +8,7 @@ from typing import Callable
 from unittest import mock
 
 import quorate
+from quorate.transport.fence import Fence
 from quorate.transport.request import Request
 
 from .servers import Server, WaitingTest, in_thread, responds
@@ -17,7 +18,7 @@ Handler = Callable[[socket.socket], bool]
 
 #: A response that fits a read, a write, a new lease and a keep-alive.
 GOOD = responds(200, json.dumps({**ENTRY, "lease": "a", "expires_in_ms": 60_000, "digest": "0"}))
-JOIN = Request("PUT", "groups/web/members/a", {"lease": "a"})
+JOIN = Request("PUT", "groups/web/members/a", {"lease": "a"}, fence=Fence("a", "ap"))
 
 
 def slowly(handler: Handler) -> Handler:

@@ -46,6 +46,8 @@ class Binding:
     is_required: bool = False
     #: True if the registry may have other metadata than `body`.
     is_outdated: bool = False
+    #: Identifies the repair in flight. None once the application has overtaken that repair.
+    repair: object | None = None
     #: The thread that bound the entry first.
     thread: threading.Thread = field(default_factory=threading.current_thread)
 

@@ -26,6 +26,7 @@ from ..errors import Error
 from ..runtime import background
 from ..transport.backoff import backoff
 from ..transport.endpoint import Endpoint
+from ..transport.fence import Fence
 from ..transport.request import Request
 from ..transport.response import combine
 from ..transport.transport import Transport
@@ -44,12 +45,12 @@ class Broadcast:
         self._client = client
         self._deadline = deadline
 
-    def revoke(self, leases: list[str], bindings: list[Binding]) -> None:
+    def revoke(self, fences: list[Fence], bindings: list[Binding]) -> None:
         """Revokes leases. If a server does not know a lease, deletes the entries there by fencing
         token, because the server that has the lease may be unreachable. The deletions spread when
         the partition heals.
         """
-        self._on_all_servers(lambda server: self._revoke_at(server, leases, bindings))
+        self._on_all_servers(lambda server: self._revoke_at(server, fences, bindings))
 
     def has_twin(self, path: str, entry: Entry, leases: list[str]) -> bool:
         """Returns true if any server lists the same holder under a lease not in `leases`."""
@@ -68,11 +69,12 @@ class Broadcast:
 
         return any(self._on_all_servers(end_all_at))
 
-    def _revoke_at(self, server: Endpoint, leases: list[str], bindings: list[Binding]) -> None:
+    def _revoke_at(self, server: Endpoint, fences: list[Fence], bindings: list[Binding]) -> None:
+        leases = [fence.lease for fence in fences]
         unknown = set()
-        for lease in dict.fromkeys(leases):
-            if not self._send(server, revoke_request(lease), bool, unless="lease_unknown"):
-                unknown.add(lease)
+        for fence in fences:
+            if not self._send(server, revoke_request(fence), bool, unless="lease_unknown"):
+                unknown.add(fence.lease)
 
         for binding in bindings:
             tokens = [token for token, lease in binding.tokens.items() if lease in unknown]

@@ -18,11 +18,12 @@ import time
 from typing import Callable
 
 from ..entries import Entry, entry_path
-from ..errors import Error, OutcomeUnknown
+from ..errors import Error, OutcomeUnknown, Refused
 from ..runtime import background
 from ..runtime.background import log
 from ..runtime.scheduling import CircuitBreaker, Pool
 from ..session import POOL_SIZE
+from ..transport.fence import Fence
 from ..transport.response import LEASE_GONE
 from . import losses
 from .bindings import Binding
@@ -123,7 +124,8 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
         return
 
     with lease.lock:
-        attempt = functools.partial(_revoke, lease, lease.ids(), lease.bindings.copy(), queued_at)
+        fences = list(reversed(lease.fences.values()))
+        attempt = functools.partial(_revoke, lease, fences, lease.bindings.copy(), queued_at)
 
     # In an outage, thousands of queued revocations must not time out one after another.
     releases = lease.client._shared(_Releases)
@@ -140,22 +142,25 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
         releases.cleanup.add(attempt, until, is_urgent=not lease.is_membership)
 
 
-def _revoke(lease: LeaseState, ids: list[str], bindings: list[Binding], queued_at: float) -> None:
-    """Makes one attempt to revoke the leases `ids`. In `cp`, removes each revoked id from `ids`."""
+def _revoke(
+    lease: LeaseState, fences: list[Fence], bindings: list[Binding], queued_at: float
+) -> None:
+    """Makes one attempt to revoke leases, newest first. In `cp`, removes them from `fences`."""
     client = lease.client
     deadline = time.monotonic() + client.timeout
 
     if client.mode == "ap":
+        ids = [fence.lease for fence in fences]
         if not client._shared(_Releases).shortcut.revoke(client, ids, queued_at):
-            Broadcast(client, deadline).revoke(ids, bindings)
+            Broadcast(client, deadline).revoke(fences, bindings)
     else:
         # A member stays on a former lease that has survived an outage, until it has rejoined.
-        while ids:
-            reply = client.call_timed(revoke_request(ids[0]), bool, deadline - time.monotonic())
+        while fences:
+            reply = client.call_timed(revoke_request(fences[0]), bool, deadline - time.monotonic())
             if isinstance(reply.result, Error) and reply.result.code not in LEASE_GONE:
                 raise reply.result
             # A later attempt continues where this one has stopped.
-            del ids[0]
+            del fences[0]
 
     lease.is_revoked = True
 
@@ -187,7 +192,14 @@ def _delete_in_cp(lease: LeaseState, entry: Entry, deadline: float) -> bool:
     if not lease.is_own(entry):
         return False
 
-    return lease.client.end(path, entry.token, deadline - time.monotonic())
+    fence = lease.fences.get(entry.lease or "")
+    try:
+        return lease.client.end(path, entry.token, deadline - time.monotonic(), fence)
+    except Refused as error:
+        # The lease has ended, and the membership has moved to another lease.
+        if error.code in LEASE_GONE:
+            return False
+        raise
 
 
 def _delete_in_ap(
@@ -229,6 +241,12 @@ def delete_later(lease: LeaseState, entry: Entry, attempt: Callable[[float], obj
             del lease.bindings.orphans[orphan]
 
     lease.client._shared(_Releases).cleanup.add(retry, is_urgent=bool(entry.name))
+
+
+def delete_stray(lease: LeaseState, entry: Entry) -> None:
+    """Deletes, in the background, an `ap` grant of the lease that the application does not hold."""
+    if entry_path(entry) not in lease.bindings.orphans.values():
+        delete_later(lease, entry, functools.partial(_delete_in_ap, lease, entry, None))
 
 
 def finish_deleting(lease: LeaseState, path: str, deadline: float) -> None:

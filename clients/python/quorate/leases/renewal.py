@@ -173,6 +173,7 @@ def replace(lease: LeaseState) -> None:
 
         validity = lease.validity.successor(created.sent, created.expires_in)
         lease.former.append(lease.id)
+        lease.add_fence(created)
         lease.id, lease.validity = created.id, validity
         lease.seen_conflicts = []
 
@@ -187,8 +188,8 @@ def replace(lease: LeaseState) -> None:
 
 
 def _start_repair(lease: LeaseState, *, checks_meta: bool = False, is_urgent: bool = False) -> None:
-    """Restores the pending entries, and with `checks_meta` also looks for outdated ones. This is a
-    separate job, so that restoring many entries does not delay keep-alives."""
+    """Restores the pending entries, and with `checks_meta` also looks for outdated and stray ones.
+    This is a separate job, so that restoring many entries does not delay keep-alives."""
     with lease.lock:
         lease_id = lease.id
         pending = lease.bindings.pending()
@@ -200,7 +201,7 @@ def _start_repair(lease: LeaseState, *, checks_meta: bool = False, is_urgent: bo
         try:
             repair.restore_all(lease, lease_id, pending)
             if checks_meta:
-                repair.restore_all(lease, lease_id, repair.find_outdated(lease, lease_id))
+                repair.restore_all(lease, lease_id, repair.check_entries(lease, lease_id))
         finally:
             lease.restoring.discard(lease_id)
 

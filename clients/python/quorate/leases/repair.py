@@ -6,6 +6,9 @@ A binding needs repair in two cases:
   the write. The entry is written again. If another owner has the name by then, the name is lost.
 - Its entry is *outdated*: the registry has other metadata than the application's last write.
 
+In `ap`, a server may also apply an abandoned attempt after the application has released the entry.
+The result is a *stray* grant, which has no binding, and which the repair deletes.
+
 A repair runs without the lease's lock, while the application may release or change the entry, and
 the renewer may replace the lease. So each repair belongs to one `lease_id`, and checks the binding
 again before and after its request.
@@ -20,7 +23,7 @@ import functools
 import logging
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Callable
 from urllib.parse import unquote
 
 from ..encoding import segment
@@ -97,6 +100,34 @@ def _restore_concurrently(
 
 
 def restore(lease: LeaseState, binding: Binding, lease_id: str) -> None:
+    """Repairs one entry, unless the application writes or releases it in the meantime."""
+    this_repair = object()
+
+    def is_wanted() -> bool:
+        return binding.repair is this_repair
+
+    with lease.lock:
+        # The registry's other metadata may come from a write whose response is still on its way.
+        if binding.path in lease.bindings.writing:
+            if binding.token is None:
+                lease.retry_soon()
+            return
+        binding.repair = this_repair
+
+    try:
+        write_pending(lease, binding, lease_id, is_wanted)
+    except Error:
+        if is_wanted():
+            raise
+    finally:
+        with lease.lock:
+            if is_wanted():
+                binding.repair = None
+
+
+def write_pending(
+    lease: LeaseState, binding: Binding, lease_id: str, is_wanted: Callable[[], bool] | None = None
+) -> None:
     """Writes one missing or outdated entry again, unless a twin has joined later."""
     deadline = time.monotonic() + lease.client.timeout
 
@@ -107,9 +138,6 @@ def restore(lease: LeaseState, binding: Binding, lease_id: str) -> None:
     with lease.lock:
         # The application may have released the entry in the meantime, or bound it again.
         if not lease.bindings.has(binding) or not binding.is_pending or lease_id != lease.id:
-            return
-        # The registry's other metadata may come from a write whose response is still on its way.
-        if binding.token is not None and binding.path in lease.bindings.writing:
             return
         body, token = binding.body, binding.token
 
@@ -124,10 +152,12 @@ def restore(lease: LeaseState, binding: Binding, lease_id: str) -> None:
     else:
         # All names have to be back before the servers are sure, so none waits for a reservation.
         reserves = lease.client.mode == "cp" or not binding.entry.name
-        entry = put(lease, lease_id, binding.path, body, deadline, reserves=reserves)
+        entry = put(
+            lease, lease_id, binding.path, body, deadline, reserves=reserves, is_wanted=is_wanted
+        )
         if token is None:
             log(logging.INFO, f"{unquote(binding.path)} was restored")
-        elif binding.is_required and entry.token != token:
+        elif binding.is_required and entry.token not in binding.tokens:
             lease.lose_entry(binding, "was removed")
 
     _record_restored(lease, lease_id, binding, body, entry)
@@ -145,7 +175,8 @@ def _update_name(
     lease: LeaseState, lease_id: str, path: str, body: Mapping[str, Any], token: Token
 ) -> Entry | None:
     """Writes the metadata of one grant. Returns None if the server does not have that grant."""
-    request = Request("PUT", f"{path}?token={token}", {**body, "lease": lease_id})
+    fence = lease.fences.get(lease_id)
+    request = Request("PUT", f"{path}?token={token}", {**body, "lease": lease_id}, fence=fence)
     result = lease.client.call_timed(request, Entry.read).result
     return None if isinstance(result, Refused) else result
 
@@ -167,10 +198,12 @@ def _record_restored(
         ending.delete(lease, entry)
 
 
-def find_outdated(lease: LeaseState, lease_id: str) -> list[Binding]:
-    """Marks and returns the bindings whose grant has another revision than their last write."""
+def check_entries(lease: LeaseState, lease_id: str) -> list[Binding]:
+    """Compares the grants of an `ap` lease with its bindings. Deletes the stray grants, and marks
+    and returns the bindings whose entry does not show their last write."""
     try:
         listed = list(Pages(lease.client, f"leases/{segment(lease_id)}?", "entries", warns=False))
+        outdated = _find_overridden(lease, lease_id, listed)
     except Error as error:
         log(logging.INFO, f"The metadata of {lease.subject()} could not be checked: {error}")
         return []
@@ -180,17 +213,46 @@ def find_outdated(lease: LeaseState, lease_id: str) -> list[Binding]:
     for entry in listed:
         listed_digest ^= digest(entry.revision)
 
-    outdated = []
+    is_settled = True
     with lease.lock:
-        by_token = lease.bindings.by_token()
         for entry in listed:
-            binding = by_token.get(str(entry.token))
-            if binding and binding.revision != entry.revision:
-                binding.is_outdated = True
-                outdated.append(binding)
-        if not outdated:
+            path = entry_path(entry)
+            if binding := lease.bindings.get(path):
+                if binding.token == entry.token and binding.revision != entry.revision:
+                    outdated.add(binding)
+            elif path in lease.bindings.writing:
+                # The grant becomes a stray one if this write fails.
+                is_settled = False
+            elif path in lease.fences[lease_id].abandoned:
+                ending.delete_stray(lease, entry)
+                is_settled = False
+
+        for binding in outdated:
+            binding.is_outdated = True
+        if is_settled and not outdated:
             lease.bindings.checked_meta = Digests(listed_digest, lease.bindings.meta_digest)
-    return outdated
+    return list(outdated)
+
+
+def _find_overridden(lease: LeaseState, lease_id: str, listed: list[Entry]) -> set[Binding]:
+    """Returns the bindings whose entry shows the metadata of a second grant of the lease. A server
+    makes such a grant if it applies an abandoned attempt before it has heard of the retry."""
+    tokens = {entry.token for entry in listed}
+    overridden = set()
+
+    for entry in listed:
+        with lease.lock:
+            binding = lease.bindings.get(entry_path(entry))
+            if not binding or binding.token == entry.token or binding.token not in tokens:
+                continue
+            # A later write may return either fencing token, which is not a loss (protocol A7).
+            binding.tokens[entry.token] = lease_id
+
+        # An entry shows the metadata of the grant that has changed last.
+        shown = lease.client.get(binding.path)
+        if shown and lease.is_own(shown) and shown.meta != binding.entry.meta:
+            overridden.add(binding)
+    return overridden
 
 
 def _give_up(lease: LeaseState, name: Binding, winner: Entry, bindings: list[Binding]) -> None:

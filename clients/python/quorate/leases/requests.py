@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from ..encoding import segment
 from ..errors import Refused
+from ..transport.fence import Fence
 from ..transport.request import Request
 from ..transport.response import Health, Reply
 from ..transport.search import SEARCH_WAIT_MAX
@@ -22,6 +23,7 @@ class Created(NamedTuple):
     id: str
     sent: float
     expires_in: float
+    incarnation: int | None
 
 
 def create_lease(client: Transport, ttl: float, timeout: float | None = None) -> Created:
@@ -37,7 +39,7 @@ def create_lease(client: Transport, ttl: float, timeout: float | None = None) ->
         reply = client.call_timed(request, _read_created, deadline - time.monotonic())
 
     lease_id, expires_in = reply.get()
-    return Created(lease_id, reply.sent, expires_in)
+    return Created(lease_id, reply.sent, expires_in, reply.incarnation)
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:
@@ -104,7 +106,7 @@ def keep_all_alive(
     """Renews leases in one request, and returns one result for each, in the same order."""
     if len(ids) == 1:
         reply = client.call_keep_alive(keep_alive_request(ids[0]), KeepAliveResult.read, timeout)
-        return Reply([reply.result], reply.sent, reply.health)
+        return Reply([reply.result], reply.sent, reply.health, reply.incarnation)
 
     request = Request("POST", "leases/keepalive", {"leases": ids})
     return client.call_keep_alive(request, functools.partial(_read_batch, ids), timeout)
@@ -122,5 +124,5 @@ def _read_batch_result(result: Mapping[str, Any]) -> KeepAliveResult | Refused:
     return Refused(result["code"], result["title"], detail, retryable=result["retryable"])
 
 
-def revoke_request(lease_id: str) -> Request:
-    return Request("DELETE", f"leases/{segment(lease_id)}")
+def revoke_request(fence: Fence) -> Request:
+    return Request("DELETE", f"leases/{segment(fence.lease)}", fence=fence)

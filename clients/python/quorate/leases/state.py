@@ -31,8 +31,10 @@ from ..runtime.background import log
 from ..runtime.clock import now
 from ..runtime.scheduling import Job
 from ..session import Session
+from ..transport.fence import Fence
 from . import losses
 from .bindings import Binding, Bindings
+from .requests import Created
 from .validity import Validity
 
 #: The number of keep-alives per TTL, chosen so that one or two can be lost.
@@ -100,6 +102,8 @@ class LeaseState:
         self.bindings = Bindings()
         #: The ids of the former leases, oldest first.
         self.former: deque[str] = deque(maxlen=FORMER_MAX)
+        #: The fences of the former leases and the current one by id, oldest first.
+        self.fences: dict[str, Fence] = {}
         #: The ids of the conflict records that the next keep-alive acknowledges.
         self.seen_conflicts: list[str] = []
         #: The ids of the leases under which missing entries are being restored.
@@ -236,9 +240,37 @@ class LeaseState:
                 self.abandon(losses.closed())
             elif binding.is_required:
                 self.lose_entry(binding, "was released by this process")
+            self._supersede_repair(binding)
             self.bindings.remove(binding)
             self.changed.notify_all()
             return binding
+
+    # Ordering the writes
+
+    def add_fence(self, created: Created) -> None:
+        """Starts the epochs of a lease that is about to become the current one."""
+        fence = Fence(created.id, self.client.mode)
+        fence.note_incarnation(created.incarnation)
+        self.fences[created.id] = fence
+        if len(self.fences) > FORMER_MAX + 1:
+            del self.fences[next(iter(self.fences))]
+
+    def begin_write(self, path: str) -> None:
+        """Keeps repairs away from an entry that the application writes, until `end_write`."""
+        with self.lock:
+            if binding := self.bindings.get(path):
+                self._supersede_repair(binding)
+            self.bindings.writing.append(path)
+
+    def end_write(self, path: str) -> None:
+        self.bindings.writing.remove(path)
+
+    def _supersede_repair(self, binding: Binding) -> None:
+        """Abandons a repair in flight, which could otherwise undo the application's next write."""
+        if binding.repair:
+            binding.repair = None
+            fence = self.fences[self.id]
+            fence.abandon(fence.epoch, binding.path)
 
     # Keeping the lease alive
 

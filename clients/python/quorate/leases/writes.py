@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Callable
 
 from ..entries import Entry
 from ..errors import Refused
@@ -28,18 +28,21 @@ def bind(
     """Writes an entry for the application, and records it so that keep-alives check it."""
     deadline = time.monotonic() + min(timeout, lease.client.timeout)
 
-    # A pending deletion of the same entry could otherwise delete the new grant (protocol H12).
-    if not lease.lost():
+    # A forked process must not take the lease's lock.
+    if lost := lease.lost():
+        raise lost
+
+    # A repair must not mistake this write for outdated metadata or a stray grant (protocol H11).
+    lease.begin_write(path)
+    try:
+        # A pending deletion of the same entry could otherwise delete the new grant (protocol H12).
         ending.finish_deleting(lease, path, deadline)
 
-    # A repair must not mistake the metadata of this write for outdated metadata (protocol H11).
-    lease.bindings.writing.append(path)
-    try:
         lease_id, entry = _put_under_live_lease(lease, path, body, deadline)
         _record(lease, lease_id, Binding(path, body, entry, is_required=required))
         return entry
     finally:
-        lease.bindings.writing.remove(path)
+        lease.end_write(path)
 
 
 def _put_under_live_lease(
@@ -77,14 +80,17 @@ def put(
     deadline: float,
     *,
     reserves: bool = True,
+    is_wanted: Callable[[], bool] | None = None,
 ) -> Entry:
     """Writes an entry under `lease_id`. Takes a name over only from one of our former leases.
     Unless `reserves`, an `ap` server grants a name without a reservation (protocol A16)."""
     query_if_free = "" if reserves else "?reserve=false"
     query = query_if_free
+    body = {**body, "lease": lease_id}
+    fence = lease.fences.get(lease_id)
 
     while True:
-        request = Request("PUT", path + query, {**body, "lease": lease_id})
+        request = Request("PUT", path + query, body, fence=fence, is_wanted=is_wanted)
         try:
             return lease.client.call(request, Entry.read, deadline - time.monotonic())
         except Refused as error:
@@ -121,7 +127,7 @@ def _record(lease: LeaseState, lease_id: str, written: Binding) -> None:
 
 def _check_repeated_bind(lease: LeaseState, known: Binding, entry: Entry) -> None:
     """Handles a write of an entry that the client believed it already held."""
-    if known.token != entry.token and (entry.name or known.is_required):
+    if entry.token not in known.tokens and (entry.name or known.is_required):
         # The new grant must not hide that somebody else may have held the entry in between.
         lease.lose_entry(known, "was removed before this process acquired it again")
     elif entry.name and entry == known.entry and known.thread is not threading.current_thread():

@@ -140,7 +140,7 @@ class Membership:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         while not self.joined:
             error = self._error
-            if error and not self._can_retry(error):
+            if error and not self._client.is_transient(error):
                 raise error
 
             left = deadline - time.monotonic()
@@ -154,6 +154,9 @@ class Membership:
 
         If the registry is unavailable, the metadata is written in the background. If the registry
         rejects it, this method raises an error and keeps the previous metadata.
+
+        Before cluster version 4, nothing fences a `cp` write that got no response. It then raises
+        `OutcomeUnknown`, and the metadata is written in the background too.
         """
         if self._is_closed:
             raise losses.closed()
@@ -232,7 +235,7 @@ class Membership:
         try:
             self._join_unless_outage(queued_at)
         except Error as error:
-            if self._client.mode != "ap" or not self._can_retry(error):
+            if self._client.mode != "ap" or not self._client.is_transient(error):
                 raise
             self._report(error)
             self._queue_retry()
@@ -268,10 +271,6 @@ class Membership:
             self._lease.abandon(losses.closed())
             ending.revoke(self._lease._state)
 
-    def _can_retry(self, error: Error) -> bool:
-        # A lease whose creation had an unknown outcome expires with nothing bound to it.
-        return self._client.is_transient(error) or error.outcome == "unknown"
-
     def _queue_retry(self) -> None:
         self._client._shared(_Joins).retries.submit(self._retry)
 
@@ -290,7 +289,7 @@ class Membership:
         is_new = not self._error or self._error.code != error.code
         self._error = error
         if is_new and not self._is_closed:
-            level = logging.WARNING if self._can_retry(error) else logging.ERROR
+            level = logging.WARNING if self._client.is_transient(error) else logging.ERROR
             log(level, f"{self!r} has not joined yet, and keeps trying: {error}")
 
 
@@ -308,16 +307,20 @@ class _MemberLease(Lease):
             if self.lost:
                 raise self.lost
             binding = state.bindings.by_path[entry_path(entry)]
+            state.begin_write(binding.path)
             previous = binding.body
             binding.body = body
             binding.is_outdated = True
 
         try:
-            repair.restore(state, binding, self.id)
+            repair.write_pending(state, binding, self.id)
         except Error as error:
-            if error.outcome == "unknown" or state.client.is_transient(error):
-                log(logging.WARNING, f"{state.subject()} will get its new metadata later: {error}")
+            if state.client.is_transient(error):
                 state.retry_soon()
+                # An attempt that is not fenced may undo a later write, so the caller has to know.
+                if error.outcome == "unknown" and not error.retryable:
+                    raise
+                log(logging.WARNING, f"{state.subject()} will get its new metadata later: {error}")
                 return
 
             # Rejected metadata would make every later rejoin fail.
@@ -325,3 +328,5 @@ class _MemberLease(Lease):
                 if binding.body is body:
                     binding.body = previous
             raise
+        finally:
+            state.end_write(binding.path)

@@ -2,6 +2,7 @@
 
 One request to one server:
 
+- `fence`: the epoch of a lease, which makes abandoned attempts harmless.
 - `request`: a request as a value, which says whether it may be sent twice.
 - `access`: access tokens and certificates that follow their files.
 - `connection`: sockets that obey a deadline, and streams of server-sent events.

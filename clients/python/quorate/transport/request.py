@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
+from urllib.parse import parse_qs
 
 from ..entries import Meta, copy_meta, name_path
+from .fence import Fence
+
+EPOCH_HEADER = "Quorate-Epoch"
+#: The parameters and headers that make a registration conditional.
+CONDITIONS = {"token", "takeover", "If-Match", "If-None-Match"}
 
 
 class Request(NamedTuple):
@@ -15,8 +21,15 @@ class Request(NamedTuple):
     path: str
     body: Mapping[str, Any] | None = None
     headers: Mapping[str, str] = {}
-    #: True if the request may be retried although an earlier attempt may have been applied.
-    is_idempotent: bool = True
+    #: The fence of the lease that the write is under, if this client keeps that lease alive.
+    fence: Fence | None = None
+    #: Returns false once a later write has replaced this one, so that no attempt may follow.
+    is_wanted: Callable[[], bool] | None = None
+
+    @property
+    def resource(self) -> str:
+        """The path without its query."""
+        return self.path.partition("?")[0]
 
     @property
     def is_keep_alive(self) -> bool:
@@ -24,11 +37,37 @@ class Request(NamedTuple):
 
     @property
     def is_hedged(self) -> bool:
-        """True if a duplicate is harmless even after the response (protocol H10). A late join, for
+        """True if several attempts may be in flight at a time (protocol H10). A late join, for
         example, would undo a leave or restore old metadata, but an unused lease simply expires.
         """
         creates_fresh_lease = self.path == "leases" and "lease" not in (self.body or {})
         return self.method == "GET" or self.is_keep_alive or creates_fresh_lease
+
+    @property
+    def may_be_resent(self) -> bool:
+        """True if another attempt may follow an abandoned one, because the abandoned attempt is
+        harmless at any later time. Every other request is sent once."""
+        if self.is_hedged:
+            return True
+
+        query = parse_qs(self.path.partition("?")[2]).keys()
+        if self.method == "DELETE":
+            # Neither a fencing token nor the id of a holder's lease is ever used again.
+            is_revocation = self.path.startswith("leases/")
+            return self.fence is not None if is_revocation else "token" in query
+
+        # A conditional write could be rejected because of its own earlier attempt.
+        is_conditional = not CONDITIONS.isdisjoint([*query, *self.headers])
+        if self.method != "PUT" or is_conditional or not self.fence:
+            return False
+        return self.fence.mode == "ap" or EPOCH_HEADER in self.headers
+
+    def with_epoch(self, epoch: int) -> Request:
+        """Returns the request with the header for this epoch, if the cluster enforces epochs."""
+        if not self.fence or self.fence.incarnation is None:
+            return self
+        header = f"{self.fence.lease} {self.fence.incarnation} {epoch}"
+        return self._replace(headers={**self.headers, EPOCH_HEADER: header})
 
 
 #: A read without a body or headers, for callers that pass the complete path separately.
@@ -53,4 +92,4 @@ def register_without_lease(
         headers["If-Match"] = f'"{if_match}"'
     if if_absent:
         headers["If-None-Match"] = "*"
-    return Request("PUT", path, body, headers, is_idempotent=False)
+    return Request("PUT", path, body, headers)

@@ -39,6 +39,12 @@ UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 T = TypeVar("T")
 
 
+class EpochStale(NotApplied):
+    """The registry has seen the higher `epoch` for the lease. `Transport.ask` never raises this."""
+
+    epoch: int
+
+
 class Health(enum.IntEnum):
     """A server's health, which decides where the client fails over to. Greater is better.
 
@@ -61,6 +67,12 @@ class Response(NamedTuple):
     headers: Mapping[str, str]
     body: bytes
     events: EventStream | None = None
+
+    @property
+    def incarnation(self) -> int | None:
+        """The incarnation of the leases that the request has created or renewed; see `Fence`."""
+        header = self.headers.get("quorate-incarnation")
+        return None if header is None else int(header)
 
     @property
     def health(self) -> Health:
@@ -86,6 +98,7 @@ class Reply(Generic[T]):
     #: The time of `clock.now` at which the successful attempt was sent.
     sent: float
     health: Health
+    incarnation: int | None = None
 
     def get(self) -> T:
         """Returns the value, or raises the rejection."""
@@ -101,11 +114,17 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         description = (body["code"], body["title"], body.get("detail", ""), endpoint)
         retryable = body["retryable"]
         current = Entry.read(body["current"]) if body.get("current") else None
+        epoch = int(body["epoch"]) if body["code"] == "epoch_stale" else None
     except UNREADABLE:
         # The response may come from a proxy, so it does not reveal the outcome.
         detail = f"status {response.status}: is this a Quorate server?"
         broken = TransportError("unreadable", detail, is_sent=True)
         return error_without_response(request, broken, endpoint)
+
+    if epoch is not None:
+        stale = EpochStale(*description)
+        stale.epoch = epoch
+        return stale
 
     # A rejection by the registry has a position, unlike an error such as `unauthorized`.
     position = response.headers.get("quorate-revision")
@@ -119,16 +138,14 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         return NoAnswer(*description, retryable)
     if body.get("outcome") == "not_applied":
         return NotApplied(*description, retryable)
-    if request.is_hedged and body.get("outcome") == "unknown":
-        # The server does not know that a second lease would be harmless.
-        return OutcomeUnknown(*description, retryable=True)
-    return OutcomeUnknown(*description, retryable)
+    # The server does not know which leases this client keeps alive and repairs.
+    return OutcomeUnknown(*description, retryable=request.may_be_resent)
 
 
 def error_without_response(request: Request, broken: TransportError, endpoint: str) -> Error:
     """Returns the error for a request that got no usable response."""
     description = (broken.code, TITLES[broken.code], broken.detail, endpoint)
-    retryable = request.is_idempotent or not broken.is_sent
+    retryable = request.may_be_resent or not broken.is_sent
 
     if request.method == "GET":
         return NoAnswer(*description, retryable)

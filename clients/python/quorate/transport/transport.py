@@ -16,17 +16,20 @@ import time
 from typing import Any, Callable, TypeVar
 
 from ..entries import Entry, Token
-from ..errors import Error, NoAnswer, Refused
+from ..errors import Error, NoAnswer, NotApplied, Refused
 from ..runtime.clock import now
 from .connection import TransportError
 from .endpoint import Endpoint
 from .endpoints import Endpoints
 from .failover import Attempts
+from .fence import Fence
 from .hedge import Hedge
 from .request import Request
 from .response import (
     LEASE_GONE,
+    TITLES,
     UNREADABLE,
+    EpochStale,
     Health,
     Reply,
     error_from_response,
@@ -101,9 +104,11 @@ class Transport:
                 return None
             raise
 
-    def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
+    def end(
+        self, path: str, token: Token, timeout: float | None = None, fence: Fence | None = None
+    ) -> bool:
         """Deletes the entry at a path. Returns false if it was already gone."""
-        request = Request("DELETE", f"{path}?token={token}")
+        request = Request("DELETE", f"{path}?token={token}", fence=fence)
         return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
 
     def is_transient(self, error: Error) -> bool:
@@ -112,7 +117,9 @@ class Transport:
         codes = [cause.code for cause in (error, *error.others)]
         if codes.count("wrong_cluster") >= len(self.endpoints):
             return False
-        return error.retryable or error.code in (*LEASE_GONE, "name_lost", "member_lost")
+        if error.retryable or error.outcome == "unknown":
+            return True
+        return error.code in (*LEASE_GONE, "name_lost", "member_lost")
 
     def _send_with_failover(
         self, request: Request, read: Callable[[Any], T], deadline: float
@@ -176,10 +183,32 @@ class Transport:
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Sends a request to one server, without changing the client's current server."""
-        cancel_at = self.endpoints.cancel_deadline(deadline)
-        # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
-        respond_by = cancel_at if request.is_idempotent else deadline
-        return self._exchange(endpoint, request, read, cancel_at, respond_by)
+        fence = request.fence
+        while True:
+            # Whoever replaces a write raises the epoch afterwards. So in this order, an attempt
+            # that is no longer wanted is either not sent, or has the lower epoch.
+            epoch = fence.epoch if fence else 0
+            if request.is_wanted and not request.is_wanted():
+                raise NotApplied("superseded", "A later write has replaced this one.")
+
+            attempt = request.with_epoch(epoch)
+            cancel_at = self.endpoints.cancel_deadline(deadline)
+            # A request that is sent once gets all the remaining time.
+            respond_by = cancel_at if attempt.may_be_resent else deadline
+
+            try:
+                return self._exchange(endpoint, attempt, read, cancel_at, respond_by)
+            except EpochStale as stale:
+                if fence:
+                    fence.raise_to(stale.epoch)
+            except BaseException as error:
+                # An exception from a signal handler abandons the attempt too.
+                if fence and not isinstance(error, NotApplied):
+                    fence.abandon(epoch, request.resource)
+                raise
+
+            if time.monotonic() >= deadline:
+                raise NotApplied("timed_out", TITLES["timed_out"], "", endpoint.name, True)
 
     def _ask_hedged(
         self,
@@ -225,7 +254,8 @@ class Transport:
 
         server.health = response.health
         try:
-            return Reply(read(json.loads(response.body)), sent, response.health)
+            value = read(json.loads(response.body))
+            return Reply(value, sent, response.health, response.incarnation)
         except UNREADABLE as cause:
             detail = f"status {response.status}: {cause!r}"
             unreadable = TransportError("unreadable", detail, is_sent=True)

@@ -1,0 +1,58 @@
+"""Keeps the abandoned attempts of a holder from undoing its later writes.
+
+An attempt is *abandoned* if the client stops waiting without knowing its outcome. A paused server
+or a slow network may still deliver it at any later time.
+
+- In `cp`, each write under a lease carries the lease's *epoch*, and the registry rejects an epoch
+  that is lower than one it has seen. Raising the epoch therefore fences all earlier attempts, as
+  soon as the registry has responded to one later write.
+- `ap` enforces no epochs. The holder remembers the paths of its abandoned attempts instead, and
+  repairs whatever they change later (see `leases.repair`).
+"""
+
+from __future__ import annotations
+
+import threading
+
+#: Maximum number of paths that a fence remembers. Beyond that, it forgets the oldest.
+ABANDONED_MAX = 1000
+
+
+class Fence:
+    """The epoch of one lease that this client keeps alive. It is thread-safe.
+
+    Neither the epoch nor the incarnation ever decreases, although responses arrive in any order.
+    """
+
+    def __init__(self, lease: str, mode: str) -> None:
+        self.lease = lease
+        self.mode = mode
+        self.epoch = 0
+        #: A revision at which the lease was alive, which tells it from a later lease with the same
+        #: id. None in `ap`, and before cluster version 4.
+        self.incarnation: int | None = None
+        #: The keys are the paths of the abandoned attempts in `ap`, oldest first.
+        self.abandoned: dict[str, None] = {}
+        self._lock = threading.RLock()
+
+    def note_incarnation(self, incarnation: int | None) -> None:
+        """Records the header of a response that has created or renewed the lease."""
+        if incarnation is not None:
+            with self._lock:
+                self.incarnation = max(self.incarnation or 0, incarnation)
+
+    def raise_to(self, epoch: int) -> None:
+        """Makes all later attempts carry at least this epoch."""
+        with self._lock:
+            self.epoch = max(self.epoch, epoch)
+
+    def abandon(self, epoch: int, path: str) -> None:
+        """Records that an attempt with this epoch may still be applied."""
+        with self._lock:
+            self.raise_to(epoch + 1)
+
+            if self.mode == "ap":
+                self.abandoned.pop(path, None)
+                self.abandoned[path] = None
+                if len(self.abandoned) > ABANDONED_MAX:
+                    del self.abandoned[next(iter(self.abandoned))]
