@@ -60,10 +60,14 @@ defmodule Quorate do
   ## Errors
 
   Like `GenServer.call/3`, functions exit when they fail. The reason is
-  `{:quorate, :unavailable, why}` if no server can serve the request, and
-  `{:quorate, :refused, why}` if a server rejects it. Starting a process with a `:via` name fails in
-  the same way, which a supervisor treats as an ordinary start error. In `ap`, `join/2` succeeds
-  without a server. A release that fails continues in the background until the client stops.
+  `{:quorate, :unavailable, why}` if no server can serve the request,
+  `{:quorate, :refused, why}` if a server rejects it, and `{:quorate, :unknown, why}` if a write may
+  have been applied, or may be applied later. After a registration or a first join has failed, the
+  client releases whatever it may have created.
+
+  Starting a process with a `:via` name fails in the same way, which a supervisor treats as an
+  ordinary start error. In `ap`, `join/2` succeeds without a server. A release that fails continues
+  in the background until the client stops.
 
   If a caller is killed in the middle of a function, its write may still be applied. A name or a
   membership that it was registering or releasing then stays listed for up to the `:ttl`.
@@ -346,7 +350,7 @@ defmodule Quorate do
 
     case result do
       :ok -> :ok
-      {:error, {:unavailable, why}} when options.defer -> defer(config, entry, why)
+      {:error, {kind, why}} when kind != :refused and options.defer -> defer(config, entry, why)
       {:error, reason} -> fail!(reason)
     end
   end

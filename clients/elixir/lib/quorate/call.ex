@@ -1,7 +1,7 @@
 defmodule Quorate.Call do
   @moduledoc false
-  # Tries an idempotent request at one server after another, until a server gives a final response
-  # or the deadline passes (protocol H10).
+  # Tries a request that may be resent at one server after another, until a server gives a final
+  # response or the deadline passes (protocol H10).
   #
   # A call runs in a process of its own, and alternates between two steps. `try_next/1` starts
   # whatever `Quorate.Call.Schedule` chooses, which is an attempt or probes. `await/2` then waits
@@ -20,7 +20,7 @@ defmodule Quorate.Call do
   - `begins_with_probes`: true if an earlier call has failed after a timeout.
   - `mark`: the client's preferred server at the start. The call changes the preference on success
     only if no other call has done so since.
-  - `attempts`: the attempts so far.
+  - `attempts`, `latest`: the attempts so far, and the request as the latest one has sent it.
   - `agreement`: the servers' results since one has rejected the client; see `Quorate.Agreement`.
   - `probes`: `:due` as soon as an attempt starts, in case its server turns out to be silent. A
     failure without a timeout resets it to `:not_needed`. No attempt starts while it is `:running`.
@@ -33,14 +33,15 @@ defmodule Quorate.Call do
           begins_with_probes: boolean,
           mark: integer | nil,
           attempts: Attempts.t(),
+          latest: Request.t() | nil,
           agreement: Agreement.t(),
           probes: :not_needed | :due | :running
         }
   @enforce_keys [:config, :request, :timeout, :deadline, :begins_with_probes]
   defstruct @enforce_keys ++
-              [mark: nil, attempts: %Attempts{}, agreement: %{}, probes: :not_needed]
+              [mark: nil, attempts: %Attempts{}, latest: nil, agreement: %{}, probes: :not_needed]
 
-  @doc "Returns `{:ok, status, body, origin}`, or `{:error, why}`."
+  @doc "Returns the result that `Quorate.Client.request/5` describes."
   def run(config, %Request{} = request, timeout) do
     call = %__MODULE__{
       config: config,
@@ -64,9 +65,7 @@ defmodule Quorate.Call do
   defp try_next(call) do
     case Schedule.next(call) do
       {:attempt, server, times} ->
-        start_attempt(call, server, Clock.monotonic() + times.timeout)
-        attempts = Attempts.started(call.attempts, server)
-        await(%{call | attempts: attempts, probes: :due}, times.wait)
+        try_server(call, server, times)
 
       {:probe, candidates} ->
         start_probes(call, candidates)
@@ -77,11 +76,23 @@ defmodule Quorate.Call do
     end
   end
 
-  defp start_attempt(%{config: config, request: request, agreement: agreement}, server, deadline) do
+  defp try_server(call, server, times) do
+    case Request.prepare(call.request) do
+      {:ok, attempt} ->
+        start_attempt(call, attempt, server, Clock.monotonic() + times.timeout)
+        attempts = Attempts.started(call.attempts, server)
+        await(%{call | attempts: attempts, latest: attempt, probes: :due}, times.wait)
+
+      :superseded ->
+        {:error, :superseded}
+    end
+  end
+
+  defp start_attempt(%{config: config, agreement: agreement}, attempt, server, deadline) do
     parent = self()
 
     Spawn.link(fn ->
-      response = Request.attempt(request, config, server, agreement, deadline)
+      response = Request.attempt(attempt, config, server, agreement, deadline)
 
       case Response.classify(response) do
         {:ok, status, body, headers} ->
@@ -89,7 +100,8 @@ defmodule Quorate.Call do
 
         {:error, why} ->
           timed_out = Response.timed_out?(response, deadline)
-          send(parent, {:failed, server, %{why: why, response: response, timed_out: timed_out}})
+          failure = %{why: why, response: response, timed_out: timed_out}
+          send(parent, {:failed, server, attempt, failure})
       end
     end)
   end
@@ -112,10 +124,14 @@ defmodule Quorate.Call do
     receive do
       {:final, status, body, origin} ->
         note_success(call, origin.server)
-        {:ok, status, body, origin}
+        accept(call, status, body, origin)
 
-      {:failed, server, failure} ->
-        call |> record_failure(server, failure) |> retry()
+      {:failed, server, attempt, failure} ->
+        call = record_failure(call, server, failure)
+
+        if Request.settle(attempt, failure.response) == :stale and time_left(call) > 0,
+          do: try_server(call, server, Schedule.times(call)),
+          else: retry(call)
 
       {:silent, servers} ->
         try_next(%{call | attempts: Attempts.skip(call.attempts, servers), probes: :not_needed})
@@ -128,6 +144,20 @@ defmodule Quorate.Call do
           give_up(call)
         end
     end
+  end
+
+  # Only a response of the registry shows that the earlier attempts are fenced.
+  defp accept(call, status, body, origin) do
+    if call.attempts.was_sent and not Response.from_registry?(status, origin.headers),
+      do: unless_unknown(call, Response.describe(body), {:ok, status, body, origin}),
+      else: {:ok, status, body, origin}
+  end
+
+  # It does not matter to the caller whether a hedged request was applied.
+  defp unless_unknown(call, why, result) do
+    if Attempts.may_be_applied?(call.attempts) and not Request.hedged?(call.request),
+      do: {:error, {:unknown, why}},
+      else: result
   end
 
   defp note_success(%{config: config} = call, server) do
@@ -157,6 +187,8 @@ defmodule Quorate.Call do
   ## Ending without a final response
 
   defp give_up(call) do
+    if Attempts.in_flight?(call.attempts), do: Request.abandon(call.latest)
+
     case Agreement.undisputed(call.agreement) do
       nil -> fail(call)
       rejection -> accept_rejection(call, rejection)
@@ -175,7 +207,7 @@ defmodule Quorate.Call do
     if Attempts.met_silence?(attempts) and not call.begins_with_probes,
       do: Servers.set_needs_probes(config, true)
 
-    {:error, describe_failures(call)}
+    error(call)
   end
 
   defp accept_rejection(%{config: config} = call, rejection) do
@@ -188,8 +220,13 @@ defmodule Quorate.Call do
 
     # A rejection must not hide that another attempt of a write may have been applied.
     if is_uncertain and not Request.read?(call.request),
-      do: {:error, describe_failures(call)},
-      else: {:ok, rejection.status, rejection.body, %{server: rejection.server, standing: :sure}}
+      do: error(call),
+      else: {:ok, rejection.status, rejection.body, Search.origin(rejection.server, [])}
+  end
+
+  defp error(call) do
+    why = describe_failures(call)
+    unless_unknown(call, why, {:error, why})
   end
 
   defp describe_failures(call) do

@@ -1,13 +1,13 @@
 defmodule Quorate.CallOnce do
   @moduledoc false
-  # Sends a write that must not be applied twice, such as a compare-and-set.
+  # Sends a write that could do harm if it were applied twice or late, such as a compare-and-set.
   #
   # The servers are tried in turn, and each attempt gets all of the remaining time. The call goes on
   # only while all its attempts were certainly not applied. After any other failure, the outcome is
   # unknown, and only the application can find out what has happened.
 
   alias Quorate.{Agreement, ClientConfig, Clock, Limiter, Probes, Request, Response}
-  alias Quorate.{Servers, Spawn}
+  alias Quorate.{Search, Servers, Spawn}
 
   @typedoc """
   - `begins_with_probes`: true if an earlier call has failed after a timeout.
@@ -31,15 +31,12 @@ defmodule Quorate.CallOnce do
   # The backoff does not grow. It is always that of this round of `Quorate.Request.backoff/3`.
   @backoff_round 3
 
-  @doc """
-  Returns `{:ok, status, body}`, `{:error, why}` if the write was not applied, or
-  `{:error, {:unknown, why}}`.
-  """
-  def run(config, %Request{} = request) do
+  @doc "Returns the result that `Quorate.Client.request/5` describes."
+  def run(config, %Request{} = request, timeout) do
     call = %__MODULE__{
-      config: config,
+      config: %{config | timeout: timeout},
       request: request,
-      deadline: Clock.monotonic() + config.timeout,
+      deadline: Clock.monotonic() + timeout,
       begins_with_probes: Servers.needs_probes?(config)
     }
 
@@ -53,7 +50,7 @@ defmodule Quorate.CallOnce do
   defp try_in_turn(%{config: config} = call, servers) do
     cond do
       rejection = Agreement.unanimous(call.agreement, config) ->
-        {:ok, rejection.status, rejection.body}
+        rejected(rejection)
 
       # An attempt with almost no time would only turn a certain failure into an unknown outcome.
       Clock.time_left(call.deadline) <= div(config.timeout, 10) ->
@@ -66,28 +63,37 @@ defmodule Quorate.CallOnce do
         try_in_turn(call, Servers.list(config))
 
       true ->
-        attempt(call, servers)
+        case Request.prepare(call.request) do
+          {:ok, attempt} -> attempt(call, attempt, servers)
+          :superseded -> {:error, :superseded}
+        end
     end
   end
 
-  defp attempt(%{config: config} = call, [server | others]) do
-    response = Request.attempt(call.request, config, server, call.agreement, call.deadline)
+  defp attempt(%{config: config} = call, attempt, [server | others] = servers) do
+    response = Request.attempt(attempt, config, server, call.agreement, call.deadline)
 
     case Response.classify(response) do
-      {:ok, status, body, _headers} ->
+      {:ok, status, body, headers} ->
         Limiter.responded(config)
-        {:ok, status, body}
+        {:ok, status, body, Search.origin(server, headers)}
 
       {:error, why} ->
-        call = record_failure(call, server, response, why)
+        error = "#{Servers.describe(server)}: #{why}"
 
-        if Response.not_applied?(response),
-          do: try_in_turn(call, others),
-          else: {:error, {:unknown, "#{call.error}. Read the name to see whether it was written"}}
+        if Request.settle(attempt, response) == :stale do
+          try_in_turn(%{call | error: error}, servers)
+        else
+          call = record_failure(call, server, response, error)
+
+          if Response.not_applied?(response),
+            do: try_in_turn(call, others),
+            else: {:error, {:unknown, "#{error}. Read the entry to see whether it was written"}}
+        end
     end
   end
 
-  defp record_failure(%{config: config} = call, server, response, why) do
+  defp record_failure(%{config: config} = call, server, response, error) do
     Servers.avoid(config, server)
 
     # Among calls that keep failing, only every second one begins with probes; see `Quorate.Call`.
@@ -98,14 +104,17 @@ defmodule Quorate.CallOnce do
       call
       | agreement: Agreement.record(call.agreement, server, response),
         overloaded: Response.overloaded?(response),
-        error: "#{Servers.describe(server)}: #{why}"
+        error: error
     }
   end
 
   defp give_up(call) do
     case Agreement.undisputed(call.agreement) do
       nil -> {:error, call.error}
-      rejection -> {:ok, rejection.status, rejection.body}
+      rejection -> rejected(rejection)
     end
   end
+
+  defp rejected(rejection),
+    do: {:ok, rejection.status, rejection.body, Search.origin(rejection.server, [])}
 end

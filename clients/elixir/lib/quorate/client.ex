@@ -10,40 +10,43 @@ defmodule Quorate.Client do
   # The parts, in reading order:
   #
   # - `Request`, `Response`: one attempt at one server, and the meaning of its result.
-  # - `Call`, `CallOnce`: the failover of a request that is idempotent, and of one that is not.
+  # - `Fence`: the epoch of a lease, which makes abandoned attempts harmless.
+  # - `Call`, `CallOnce`: the failover of a request that may be resent, and of one that may not.
   # - `Probes`, `Agreement`: the handling of silent servers, and of servers that reject the client.
   # - `Search`: the search for a better server in `ap`.
   # - `Servers`, `HTTP`: the addresses, and the connections.
 
-  alias Quorate.{Call, CallOnce, Clock, JSON, Log, Request, Response, Search, Servers}
+  alias Quorate.{Call, CallOnce, Clock, Log, Request, Response, Search, Servers}
 
   # The longest time in ms for which a list from an unsure server waits for a better server.
   @brief_search_timeout 300
 
   @doc """
-  Sends an idempotent request. Returns `{:ok, status, body}`, or `{:error, why}` if no server could
-  serve the request in time. After an unsure response, looks for a better server in the background.
+  Like `request/5`, but omits the origin. After an unsure response, looks for a better server in the
+  background.
   """
-  def call(config, method, path, body \\ nil) do
-    with {:ok, status, body, origin} <- request(config, method, path, body) do
+  def call(config, method, path, body \\ nil, options \\ []) do
+    with {:ok, status, body, origin} <- request(config, method, path, body, options) do
       Search.start(config, origin)
       {:ok, status, body}
     end
   end
 
-  @doc "Like `call/4`, but starts no search, and appends a `t:Quorate.Search.origin/0` to `:ok`."
-  def request(config, method, path, body \\ nil, timeout \\ nil) do
-    text = if body, do: JSON.encode(body), else: ""
-    Call.run(config, %Request{method: method, path: path, body: text}, timeout || config.timeout)
-  end
-
   @doc """
-  Sends a write that must not be applied twice. Unlike `call/4`, tries the next server only if the
-  write was certainly not applied, and otherwise returns `{:error, {:unknown, why}}`.
+  Sends a request, with the options of `Quorate.Request.new/5` and a `:timeout`. Returns:
+
+  - `{:ok, status, body, origin}`, with a `t:Quorate.Search.origin/0`.
+  - `{:error, {:unknown, why}}` if a write to an entry may have been applied, or may be later.
+  - `{:error, why}` if no server could serve the request in time.
+  - `{:error, :superseded}` if the request is no longer wanted, which needs the option `:wanted?`.
   """
-  def call_once(config, method, path, body, headers) do
-    request = %Request{method: method, path: path, body: JSON.encode(body), headers: headers}
-    CallOnce.run(config, request)
+  def request(config, method, path, body \\ nil, options \\ []) do
+    {timeout, options} = Keyword.pop(options, :timeout, config.timeout)
+    request = Request.new(config, method, path, body, options)
+
+    if request.may_be_resent,
+      do: Call.run(config, request, timeout),
+      else: CallOnce.run(config, request, timeout)
   end
 
   @doc "Reads like `request/5`, but briefly looks for a better server after an unsure response."
@@ -67,7 +70,7 @@ defmodule Quorate.Client do
     search_timeout = min(div(Clock.time_left(deadline), 2), @brief_search_timeout)
 
     if search_timeout > 0 and Search.move_to_better(config, origin, search_timeout),
-      do: request(config, "GET", path, nil, deadline - Clock.monotonic())
+      do: request(config, "GET", path, nil, timeout: deadline - Clock.monotonic())
   end
 
   @doc "Logs that a list may be incomplete, unless the client's previous list was unsure too."
@@ -86,5 +89,6 @@ defmodule Quorate.Client do
   def failure({:ok, _status, problem}), do: {:error, {:refused, Response.describe(problem)}}
   def failure({:ok, status, problem, _origin}), do: failure({:ok, status, problem})
   def failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
+  def failure({:error, :superseded}), do: {:error, {:unknown, "a later write has replaced it"}}
   def failure({:error, {_kind, _why}} = error), do: error
 end

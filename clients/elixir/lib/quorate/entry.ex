@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Owner, Renewer, Validity}
+  alias Quorate.{Client, Clock, Fence, Owner, Renewer, Response, Search, Validity}
 
   @typedoc "A name, or one process's membership. The strings are encoded for the registry."
   @type key :: {:name, String.t()} | {:member, group :: String.t(), member :: String.t(), pid}
@@ -20,6 +20,7 @@ defmodule Quorate.Entry do
 
   The registration:
 
+  - `fence`: the `Quorate.Fence` of `lease`.
   - `token`: the fencing token, or `nil` while the entry is missing from the registry.
   - `digest`: the digest in a keep-alive response that confirms the fencing token.
   - `renewed`: the instant at which the last such keep-alive was sent; see `Quorate.Validity`.
@@ -48,6 +49,7 @@ defmodule Quorate.Entry do
           meta: map,
           rejoin: boolean,
           lease: String.t() | nil,
+          fence: Fence.t() | nil,
           token: String.t() | nil,
           digest: String.t() | nil,
           renewed: Clock.instant() | nil,
@@ -67,8 +69,8 @@ defmodule Quorate.Entry do
   @enforce_keys [:key, :pid, :name]
   defstruct @enforce_keys ++
               [meta: %{}, rejoin: true] ++
-              [lease: nil, token: nil, digest: nil, renewed: nil, former: [], former_grants: []] ++
-              [deferred: false, rejection: nil] ++
+              [lease: nil, fence: nil, token: nil, digest: nil, renewed: nil] ++
+              [former: [], former_grants: [], deferred: false, rejection: nil] ++
               [revision: nil, meta_digest: nil, writing_since: nil] ++
               [guard: nil, monitor: nil, lost: false, records: [], release_failed_at: nil]
 
@@ -132,7 +134,12 @@ defmodule Quorate.Entry do
   def without_lease(%{lease: nil} = entry), do: entry
 
   def without_lease(entry) do
-    %{without_token(entry) | lease: nil, former: Enum.take(leases(entry), @former_max)}
+    %{
+      without_token(entry)
+      | lease: nil,
+        fence: nil,
+        former: Enum.take(leases(entry), @former_max)
+    }
   end
 
   @doc "Stops using an overdue `ap` lease, because it may have expired at only some servers."
@@ -145,9 +152,14 @@ defmodule Quorate.Entry do
   def with_lease(config, %{lease: nil} = entry) do
     renewed = Clock.now()
 
-    case Client.call(config, "POST", "/leases?", %{ttl_ms: config.ttl}) do
-      {:ok, 201, %{"lease" => lease}} -> {:ok, %{entry | lease: lease, renewed: renewed}}
-      other -> Client.failure(other)
+    case Client.request(config, "POST", "/leases?", %{ttl_ms: config.ttl}) do
+      {:ok, 201, %{"lease" => lease}, origin} ->
+        Search.start(config, origin)
+        fence = Fence.new(lease, Response.incarnation(origin.headers))
+        {:ok, %{entry | lease: lease, fence: fence, renewed: renewed}}
+
+      other ->
+        Client.failure(other)
     end
   end
 
@@ -155,7 +167,7 @@ defmodule Quorate.Entry do
 
   @doc """
   Registers an entry. Returns `{:ok, entry}`, `{:taken, owner}`, or `{:error, {:refused |
-  :unavailable, why}}`. The lease is not renewed until `Quorate.Renewer` has the entry.
+  :unavailable | :unknown, why}}`. The lease is not renewed until `Quorate.Renewer` has the entry.
   """
   def claim(config, %{lease: nil} = entry) do
     with {:ok, entry} <- with_lease(config, entry) do
@@ -180,7 +192,9 @@ defmodule Quorate.Entry do
 
   # `condition` is empty, or the query parameter with the fencing token that the write replaces.
   defp put(config, entry, condition) do
-    case Client.call(config, "PUT", path(entry.key) <> "?" <> condition, body(entry)) do
+    path = path(entry.key) <> "?" <> condition
+
+    case Client.call(config, "PUT", path, body(entry), fences: [entry.fence]) do
       {:ok, status, %{"token" => _} = json} when status in [200, 201] ->
         {:ok, written(entry, json)}
 

@@ -227,7 +227,7 @@ defmodule Quorate.Feed do
         reopen(state)
 
       true ->
-        Search.start(config, %{server: connection.server, standing: :unsure})
+        Search.start(config, %{server: connection.server, standing: :unsure, headers: []})
         {:noreply, state, min(time_left, @unsure_interval)}
     end
   end

@@ -30,7 +30,7 @@ defmodule Quorate.Record do
   def put(config, name, body, if_match) do
     path = Entry.path({:name, name}) <> "?"
 
-    case Client.call_once(config, "PUT", path, body, condition(if_match)) do
+    case Client.call(config, "PUT", path, body, headers: condition(if_match)) do
       {:ok, status, json} when status in [200, 201] -> {:ok, parse(config, json)}
       {:ok, status, _} when status in [409, 412] -> :conflict
       other -> Client.failure(other)
@@ -41,14 +41,18 @@ defmodule Quorate.Record do
   defp condition(:absent), do: ["if-none-match: *"]
   defp condition(revision), do: [~s(if-match: "#{URI.encode(revision)}")]
 
-  @doc "Writes a held entry's metadata. Sending the fencing token avoids recreating a lost name."
-  def put_meta(_config, %Entry{token: nil}), do: :missing
+  @doc """
+  Writes a held entry's metadata, with the options of `Quorate.Request.new/5`. Sending the fencing
+  token avoids recreating a lost name.
+  """
+  def put_meta(config, entry, options \\ [])
+  def put_meta(_config, %Entry{token: nil}, _options), do: :missing
 
-  def put_meta(config, %Entry{} = entry) do
+  def put_meta(config, %Entry{} = entry, options) do
     condition = if Entry.name?(entry), do: "token=#{Entry.encode(entry.token)}&"
     path = "#{Entry.path(entry.key)}?#{condition}"
 
-    case Client.call_once(config, "PUT", path, Entry.body(entry), []) do
+    case Client.call(config, "PUT", path, Entry.body(entry), [fences: [entry.fence]] ++ options) do
       {:ok, status, json} when status in [200, 201] -> {:written, json}
       {:ok, status, _} when status in [404, 410, 412] -> :missing
       other -> Client.failure(other)

@@ -13,7 +13,7 @@ defmodule Quorate.Renewal do
   #
   # Renewals can overlap, so they leave restoring entries to `Quorate.Repair`.
 
-  alias Quorate.{Client, Clock, Entry, Owner, Record, Renewer, Search}
+  alias Quorate.{Client, Clock, Entry, Fence, Owner, Record, Renewer, Response, Search}
 
   # An entry that needs attention after a keep-alive. `result` is the part of the response for its
   # lease, and `sent` is the instant at which the keep-alive was sent.
@@ -61,11 +61,19 @@ defmodule Quorate.Renewal do
   defp keep_alive(config, entries, renewer) do
     sent = Clock.now()
     body = %{leases: Enum.map(entries, & &1.lease)}
+    timeout = 2 * interval(config)
 
-    case Client.request(config, "POST", "/leases/keepalive?", body, 2 * interval(config)) do
+    case Client.request(config, "POST", "/leases/keepalive?", body, timeout: timeout) do
       {:ok, 200, %{"results" => results}, origin} ->
         send(renewer, {:renewal, :ok})
-        {confirmed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&confirmed?/1)
+        results = Enum.zip(entries, results)
+
+        incarnation = Response.incarnation(origin.headers)
+
+        for {entry, %{"status" => 200}} <- results,
+            do: Fence.note_incarnation(entry.fence, incarnation)
+
+        {confirmed, unconfirmed} = Enum.split_with(results, &confirmed?/1)
         outcomes = for {entry, _result} <- confirmed, do: {summary(entry), {:renewed, sent}}
         send(renewer, {:outcomes, outcomes})
 
@@ -187,9 +195,11 @@ defmodule Quorate.Renewal do
   # If this write overtakes one of the application, the renewer still records the application's
   # revision, so the next renewal writes again. It cannot undo a release, which revokes the lease.
   defp rewrite(config, entry, shown_digest) do
+    # The other revision may come from a write of the application during this renewal.
+    wanted? = fn -> Renewer.last_write?(config, entry) end
+
     with {:ok, false} <- Entry.twin?(config, entry),
-         true <- last_write?(config, entry),
-         {:written, json} <- Record.put_meta(config, entry) do
+         {:written, json} <- Record.put_meta(config, entry, wanted?: wanted?) do
       new = Entry.written(entry, json)
 
       # If nothing was outdated, the digests differ because the lease holds an extra grant.
@@ -198,17 +208,6 @@ defmodule Quorate.Renewal do
         else: {:rewritten, new}
     else
       _ -> nil
-    end
-  end
-
-  # The other revision may come from a write of the application during this renewal.
-  defp last_write?(config, %{revision: revision, token: token, meta: meta} = entry) do
-    case Renewer.find(config.name, entry.key) do
-      %{revision: ^revision, token: ^token, meta: ^meta, writing_since: since} ->
-        since == nil or Clock.since(since) > config.timeout
-
-      _changed ->
-        false
     end
   end
 end

@@ -15,7 +15,7 @@ defmodule Quorate.Renewer do
 
   use GenServer, shutdown: 10_000
 
-  alias Quorate.{ClientConfig, Clock, Entry, Feeds, Guard, Limiter, Log, Outcome}
+  alias Quorate.{ClientConfig, Clock, Entry, Feeds, Fence, Guard, Limiter, Log, Outcome}
   alias Quorate.{ProcessTree, Release, Renewal, Slots}
   alias Quorate.Renewer.{Bindings, Releases, Repairs}
 
@@ -64,8 +64,19 @@ defmodule Quorate.Renewer do
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
 
-  @doc "Like `find/2`, but keeps renewals from undoing the write that the caller is about to send."
+  @doc "Like `find/2`, but keeps the client from undoing the caller's next write."
   def begin_write(client, key), do: GenServer.call(client, {:begin_write, key})
+
+  @doc "Returns whether a task's copy of an entry is current, and the application is not writing."
+  def last_write?(config, %{lease: lease, revision: revision, token: token, meta: meta} = entry) do
+    case find(config.name, entry.key) do
+      %{lease: ^lease, revision: ^revision, token: ^token, meta: ^meta, writing_since: since} ->
+        since == nil or Clock.since(since) > config.timeout
+
+      _changed ->
+        false
+    end
+  end
 
   @doc "Records written metadata. Returns `:stale` if the fencing token has changed since."
   def set_meta(client, entry, json), do: GenServer.call(client, {:set_meta, entry, json})
@@ -134,7 +145,8 @@ defmodule Quorate.Renewer do
 
   def handle_call({:defer, %{key: key} = entry}, _from, state) do
     state = if get(state, key), do: state, else: add(state, %{entry | renewed: Clock.now()})
-    deferred = %{Entry.without_token(get(state, key)) | meta: entry.meta, deferred: true}
+    missing = Entry.without_token(get(state, key))
+    deferred = %{missing | meta: entry.meta, deferred: true, writing_since: nil}
     state = update_in(state.repairs, &Repairs.note_deferred_join/1)
     {:reply, :ok, state |> mark_missing(deferred) |> start_repair()}
   end
@@ -146,8 +158,15 @@ defmodule Quorate.Renewer do
 
   def handle_call({:begin_write, key}, _from, state) do
     case get(state, key) do
-      nil -> {:reply, nil, state}
-      entry -> {:reply, entry, put(state, %{entry | writing_since: Clock.now()})}
+      nil ->
+        {:reply, nil, state}
+
+      entry ->
+        # A repair of a missing entry may have an attempt in flight, with the old metadata.
+        if entry.token == nil and entry.fence != nil,
+          do: Fence.raise_to(entry.fence, Fence.epoch(entry.fence) + 1)
+
+        {:reply, entry, put(state, %{entry | writing_since: Clock.now()})}
     end
   end
 

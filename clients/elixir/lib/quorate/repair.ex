@@ -8,22 +8,39 @@ defmodule Quorate.Repair do
   # 3. A name may be taken by a former lease of its own process, or by a dead local process. A
   #    second request *takes over* those names, by naming the fencing token that it replaces.
   #
+  # In `cp`, each member gets a request of its own, because a request carries the epoch of only one
+  # lease; see `Quorate.Fence`.
+  #
   # A *claim* is `{entry, replaced}`, with that fencing token, or with `nil` in the first request.
 
-  alias Quorate.{Client, Entry, JSON, Owner, Response}
+  alias Quorate.{Client, Entry, JSON, Owner, Renewer, Response}
 
   # New leases are not renewed until their batch completes, so batches must be small.
   @batch_size 250
   # Half of the server's limit, which leaves room for the fencing tokens of the second request.
   @batch_bytes 512 * 1024
   @empty_batch %{entries: [], count: 0, bytes: 0}
-  @concurrently [max_concurrency: 16, timeout: :infinity]
+  @concurrency 16
+  @concurrently [max_concurrency: @concurrency, timeout: :infinity]
 
   @doc """
   Sends the renewer `{:outcomes, [{entry, outcome}]}`; see `t:Quorate.Outcome.t/0`. Exits if no
   server responds, because the list of entries may be outdated when the outage ends.
   """
-  def run(config, entries, renewer) do
+  def run(%{mode: :cp} = config, entries, renewer) do
+    for batch <- Enum.chunk_every(entries, @concurrency) do
+      prepared = prepare_all(config, batch, renewer)
+
+      # If the application joins again from now on, it uses the same lease, and fences this repair.
+      leases = for {original, leased} <- prepared, do: {original, {:changed, leased}}
+      send(renewer, {:outcomes, leases})
+
+      results = Task.async_stream(prepared, &rejoin(config, elem(&1, 1)), @concurrently)
+      send(renewer, {:outcomes, Enum.map(results, fn {:ok, outcome} -> outcome end)})
+    end
+  end
+
+  def run(%{mode: :ap} = config, entries, renewer) do
     {names, memberships} = Enum.split_with(entries, &Entry.name?/1)
 
     for batch <- batches(names ++ memberships) do
@@ -35,6 +52,12 @@ defmodule Quorate.Repair do
       lost = for {entry, {:lost, _winner, _records}} <- outcomes, do: entry
       withdraw(config, lost)
     end
+  end
+
+  defp rejoin(config, entry) do
+    claim = {entry, nil}
+    [result] = send_batch(config, [claim], wanted?: fn -> Renewer.last_write?(config, entry) end)
+    {entry, classify(claim, result)}
   end
 
   defp batches(entries),
@@ -97,9 +120,12 @@ defmodule Quorate.Repair do
   defp fill_in([{:take_over, _} | rest], [outcome | later]), do: [outcome | fill_in(rest, later)]
   defp fill_in([outcome | rest], later), do: [outcome | fill_in(rest, later)]
 
-  # Returns the server's result for each claim, or `:no_response`.
-  defp send_batch(config, claims) do
-    case Client.call(config, "POST", "/batch?", %{commands: Enum.map(claims, &command/1)}) do
+  # Returns the server's result for each claim, `:no_response` or `:superseded`.
+  defp send_batch(config, claims, options \\ []) do
+    body = %{commands: Enum.map(claims, &command/1)}
+    fences = for {entry, _replaced} <- claims, do: entry.fence
+
+    case Client.call(config, "POST", "/batch?", body, [fences: fences] ++ options) do
       {:ok, 200, %{"results" => results}} ->
         results
 
@@ -110,6 +136,9 @@ defmodule Quorate.Repair do
 
       {:ok, _status, problem} ->
         List.duplicate(problem, length(claims))
+
+      {:error, :superseded} ->
+        List.duplicate(:superseded, length(claims))
 
       {:error, _why} ->
         List.duplicate(:no_response, length(claims))
@@ -137,6 +166,10 @@ defmodule Quorate.Repair do
       # The batch may have been applied, so the entry keeps its new lease.
       :no_response ->
         {:missing, entry}
+
+      # The entry stays missing if the application's write fails, until the next renewal.
+      :superseded ->
+        {:changed, entry}
 
       problem ->
         {:rejected, entry, Response.describe(problem)}

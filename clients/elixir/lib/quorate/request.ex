@@ -1,24 +1,122 @@
 defmodule Quorate.Request do
   @moduledoc false
   # A request to the cluster. An *attempt* sends the request to one server.
+  #
+  # This module decides which requests may be sent again, and keeps the `Quorate.Fence` of a write:
+  # a call takes each attempt from `prepare/1`, and hands its result to `settle/2`.
 
-  alias Quorate.{Agreement, Clock, HTTP}
+  alias Quorate.{Agreement, Clock, Fence, HTTP, JSON, Response}
 
-  @typedoc "A request. `path` ends in `?` or `&`, and `body` is encoded JSON or empty."
+  @typedoc """
+  - `path`: ends in `?` or `&`.
+  - `body`: encoded JSON, or empty.
+  - `may_be_resent`: true if another attempt may follow an abandoned one, because the abandoned
+    attempt is harmless at any later time. Every other request is sent once.
+  - `fence`, `epoch`: the fence of the write's lease, and the epoch that an attempt carries.
+  - `wanted?`: returns false once a later write has replaced this one. No attempt follows then.
+  """
   @type t :: %__MODULE__{
           method: String.t(),
           path: String.t(),
           body: binary,
-          headers: [String.t()]
+          headers: [String.t()],
+          may_be_resent: boolean,
+          fence: Fence.t() | nil,
+          epoch: non_neg_integer | nil,
+          wanted?: (() -> boolean) | nil
         }
   @enforce_keys [:method, :path, :body]
-  defstruct @enforce_keys ++ [headers: []]
+  defstruct @enforce_keys ++
+              [headers: [], may_be_resent: false, fence: nil, epoch: nil, wanted?: nil]
 
   # Servers reject a longer `timeout_ms`.
   @server_timeout_max 30_000
   # The bounds of the exponential backoff, in ms.
   @backoff_base 20
   @backoff_max 500
+
+  @doc """
+  Returns a request. `body` is a term to encode, or `nil`. The options are `:headers`, `:wanted?`,
+  and `:fences`, which has the fence of each lease that the request writes under.
+  """
+  def new(config, method, path, body, options) do
+    options = Keyword.validate!(options, headers: [], fences: [], wanted?: nil)
+    fences = Enum.reject(options[:fences], &is_nil/1)
+
+    request = %__MODULE__{
+      method: method,
+      path: path,
+      body: if(body, do: JSON.encode(body), else: ""),
+      headers: options[:headers],
+      # The header has room for only one lease.
+      fence: if(match?([_], fences), do: hd(fences)),
+      wanted?: options[:wanted?]
+    }
+
+    # In `ap`, the holder repairs the effects of a late attempt instead.
+    is_fenced = if config.mode == :ap, do: fences != [], else: enforced?(request)
+    %{request | may_be_resent: harmless_when_late?(request, body, is_fenced)}
+  end
+
+  defp harmless_when_late?(request, body, is_fenced) do
+    [path, query] = String.split(request.path, "?", parts: 2)
+    query = URI.decode_query(query)
+
+    case {request.method, path} do
+      {"GET", _path} -> true
+      # A lease with a generated id expires unused.
+      {"POST", "/leases"} -> not is_map_key(body, :lease)
+      {"POST", "/batch"} -> Enum.all?(body.commands, &harmless_command?(&1, is_fenced))
+      {"POST", _path} -> keep_alive?(request)
+      # Neither the id of a holder's lease nor a fencing token is ever used again.
+      {"DELETE", "/leases/" <> _} -> request.fence != nil
+      {"DELETE", _entry} -> is_map_key(query, "token")
+      # Parameters and headers are conditions, which the write's own earlier attempt could falsify.
+      {"PUT", _entry} -> is_fenced and query == %{} and request.headers == []
+    end
+  end
+
+  defp harmless_command?(%{join: _}, is_fenced), do: is_fenced
+  defp harmless_command?(%{register: fields}, is_fenced), do: is_fenced and fields[:token] == nil
+  defp harmless_command?(%{unregister: fields}, _is_fenced), do: fields[:token] != nil
+
+  defp enforced?(request), do: request.fence != nil and Fence.enforced?(request.fence)
+
+  @doc "Returns `{:ok, attempt}` with the current epoch, or `:superseded`."
+  def prepare(request) do
+    # Whoever replaces a write raises the epoch afterwards. So in this order, an attempt that is no
+    # longer wanted is either not sent, or has the lower epoch.
+    epoch = if enforced?(request), do: Fence.epoch(request.fence)
+    headers = if epoch, do: [Fence.header(request.fence, epoch)], else: []
+
+    if request.wanted? == nil or request.wanted?.(),
+      do: {:ok, %{request | epoch: epoch, headers: headers ++ request.headers}},
+      else: :superseded
+  end
+
+  @doc """
+  Updates the fence after a failed attempt. Returns `:stale` if the registry has a higher epoch, in
+  which case the attempt was not applied, and has to be repeated immediately.
+  """
+  def settle(%{epoch: nil}, _response), do: :ok
+
+  def settle(attempt, response) do
+    cond do
+      epoch = Response.higher_epoch(response) ->
+        Fence.raise_to(attempt.fence, epoch)
+        :stale
+
+      Response.not_applied?(response) ->
+        :ok
+
+      true ->
+        abandon(attempt)
+    end
+  end
+
+  @doc "Fences an attempt that may still be applied."
+  def abandon(%{epoch: nil}), do: :ok
+  def abandon(attempt), do: Fence.raise_to(attempt.fence, attempt.epoch + 1)
 
   @doc "Makes one attempt that ends by the deadline. Returns a `t:Quorate.HTTP.result/0`."
   def attempt(%__MODULE__{} = request, config, server, agreement, deadline) do
@@ -49,7 +147,7 @@ defmodule Quorate.Request do
 
   @doc """
   Returns whether several attempts may be in flight at a time (protocol H10). A write to an entry is
-  not hedged, because a duplicate that arrives after the response would overwrite newer metadata.
+  not hedged, because its earlier attempt has to be abandoned, and so fenced, before the next one.
   """
   def hedged?(request), do: read?(request) or String.starts_with?(request.path, "/leases")
 

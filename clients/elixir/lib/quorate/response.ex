@@ -22,12 +22,48 @@ defmodule Quorate.Response do
 
   def classify({_failure, why}), do: {:error, why}
 
+  defp retryable?(_status, %{"code" => "epoch_stale"}), do: true
+
   defp retryable?(status, body),
     do: match?(%{"retryable" => true}, body) or status >= 500 or Agreement.local_rejection?(body)
 
+  @doc "Returns whether a final response comes from the registry, unlike one for a bad request."
+  def from_registry?(status, headers),
+    do: status in 200..299 or header(headers, "quorate-revision") != nil
+
+  @doc "Returns the incarnation in the headers of a response, or `nil`; see `Quorate.Fence`."
+  def incarnation(headers) do
+    case Integer.parse(header(headers, "quorate-incarnation") || "") do
+      {incarnation, ""} -> incarnation
+      _absent -> nil
+    end
+  end
+
+  defp header(headers, name) do
+    prefix = name <> ": "
+    line = Enum.find(headers, &String.starts_with?(&1, prefix))
+    if line, do: String.replace_prefix(line, prefix, "")
+  end
+
+  @doc "Returns the registry's epoch if it has rejected an attempt for a lower one, or else `nil`."
+  def higher_epoch(response) do
+    with {:ok, 409, _headers, text} <- response,
+         {:ok, %{"code" => "epoch_stale", "epoch" => epoch}} <- JSON.decode(text) do
+      epoch
+    else
+      _other -> nil
+    end
+  end
+
   @doc "Returns whether a failed attempt has certainly changed nothing."
-  def not_applied?({:ok, status, _headers, text}),
-    do: status in 400..499 or match?({:ok, %{"outcome" => "not_applied"}}, JSON.decode(text))
+  def not_applied?({:ok, status, _headers, text}) do
+    case JSON.decode(text) do
+      {:ok, %{"outcome" => outcome}} -> outcome == "not_applied"
+      {:ok, %{"code" => _}} -> status in 400..499
+      # The response may come from a proxy, so it does not reveal the outcome.
+      _unreadable -> false
+    end
+  end
 
   def not_applied?({failure, _why}), do: failure == :not_sent
 

@@ -19,8 +19,8 @@ defmodule Quorate.Search do
   @type standing :: :no_majority | :unsure | :sure
   @ranks %{no_majority: 0, unsure: 1, sure: 2}
 
-  @typedoc "The server that has sent a response, and its standing at that time."
-  @type origin :: %{server: Servers.server(), standing: standing}
+  @typedoc "The server that has sent a response, its standing at that time, and the headers."
+  @type origin :: %{server: Servers.server(), standing: standing, headers: [String.t()]}
 
   # The timeout of a search, and the minimum interval between background searches, in ms.
   @search_timeout 1_000
@@ -72,7 +72,8 @@ defmodule Quorate.Search do
 
   @doc "Reads a server's standing from the headers of its response."
   @spec origin(Servers.server(), [String.t()]) :: origin
-  def origin(server, headers), do: %{server: server, standing: standing(headers)}
+  def origin(server, headers),
+    do: %{server: server, standing: standing(headers), headers: headers}
 
   defp standing(headers) do
     cond do

@@ -126,11 +126,20 @@ defmodule Quorate.Semaphore do
 
   defp not_acquired(request, reason) do
     case reason do
-      {:shutdown, :busy} -> {:error, :timeout}
-      {:shutdown, {:refused, why}} -> exit({:quorate, :refused, why})
-      {:shutdown, {kind, why}} when kind in [:lost, :unavailable] -> queue_again(request, why)
-      :killed -> not_acquired(request, {:shutdown, Holder.lost()})
-      _crash -> exit(reason)
+      {:shutdown, :busy} ->
+        {:error, :timeout}
+
+      {:shutdown, {:refused, why}} ->
+        exit({:quorate, :refused, why})
+
+      {:shutdown, {kind, why}} when kind in [:lost, :unavailable, :unknown] ->
+        queue_again(request, why)
+
+      :killed ->
+        not_acquired(request, {:shutdown, Holder.lost()})
+
+      _crash ->
+        exit(reason)
     end
   end
 

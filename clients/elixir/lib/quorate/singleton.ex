@@ -209,7 +209,7 @@ defmodule Quorate.Singleton do
 
   defp handle_failed_start(state, reason) do
     case reason do
-      {:quorate, :unavailable, why} ->
+      {:quorate, kind, why} when kind in [:unavailable, :unknown] ->
         state = log_once(state, :unavailable, :warning, "no server is available: #{why}")
         retry_after(state, @retry_interval)
 

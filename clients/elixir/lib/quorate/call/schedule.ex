@@ -41,6 +41,10 @@ defmodule Quorate.Call.Schedule do
     end
   end
 
+  @doc "Returns the times of an attempt that is repeated at the same server."
+  def times(call),
+    do: attempt_times(call, Attempts.idle(call.attempts, Servers.list(call.config)))
+
   @doc "Returns the pause in ms after a failed attempt, which is 0 while a server is untried."
   def backoff(%{attempts: attempts} = call) do
     round = Attempts.count(attempts, List.first(idle_servers(call)))
@@ -80,7 +84,7 @@ defmodule Quorate.Call.Schedule do
 
   defp hedge_delay(call, idle, time_left) do
     # The first server probably works, so it gets a third of the time. The others share the rest.
-    shares = if call.attempts.first == nil, do: 3, else: length(idle)
+    shares = if call.attempts.first == nil, do: 3, else: max(length(idle), 1)
     delay_max = if serves_as_probe?(call, idle), do: Probes.delay(), else: @hedge_delay_max
     min(div(time_left, shares), delay_max)
   end

@@ -48,7 +48,7 @@ defmodule Quorate.Semaphore.Holder do
           | {:raised, :exit, reason :: term, []}
           | :cancelled
           | :busy
-          | {:lost | :refused | :unavailable, why :: String.t()}
+          | {:lost | :refused | :unavailable | :unknown, why :: String.t()}
 
   # The interval in ms at which the holder checks its permit if the view does not change.
   @check_interval 1_000
@@ -201,7 +201,8 @@ defmodule Quorate.Semaphore.Holder do
         wait(state, "somebody else holds the name")
     end
   catch
-    :exit, {:quorate, :unavailable, why} when not state.request.one_try -> wait(state, why)
+    :exit, {:quorate, kind, why} when kind != :refused and not state.request.one_try ->
+      wait(state, why)
   end
 
   defp grant(state, token) do

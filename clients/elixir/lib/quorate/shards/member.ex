@@ -3,8 +3,8 @@ defmodule Quorate.Shards.Member do
   # Holds a worker's membership. This is a process of its own, so that a slow write never delays
   # stopping a handler.
   #
-  # - It writes whenever the view shows other metadata than the worker wants, because the delayed
-  #   duplicate of an earlier write can restore old metadata.
+  # - It writes whenever the view shows other metadata than the worker wants, because a write that
+  #   has timed out can restore old metadata before cluster version 4.
   # - It repeats the same write only once a second, because the view may merely be behind.
   # - The client restores a member that is missing.
 
@@ -86,7 +86,7 @@ defmodule Quorate.Shards.Member do
     if state.next == :first_join, do: send(state.worker, :joined)
     %{state | next: :compare, logged: false}
   catch
-    :exit, {:quorate, :unavailable, why} ->
+    :exit, {:quorate, kind, why} when kind in [:unavailable, :unknown] ->
       action = if state.next == :compare, do: "announce its state", else: "join"
       unless state.logged, do: Pool.warn(pool, "cannot #{action} yet: #{why}")
       %{state | logged: true}
