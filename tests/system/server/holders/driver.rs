@@ -35,6 +35,7 @@ pub enum Schedule {
 pub enum Cell {
     Passed,
     Took { time: Duration, limit: Duration },
+    Rounds { stayed: usize, unknown: usize, all: usize },
     Failed,
 }
 
@@ -43,6 +44,7 @@ impl Cell {
         match self {
             Self::Passed => true,
             Self::Took { time, limit } => time <= limit,
+            Self::Rounds { stayed, unknown, all } => stayed + unknown == all,
             Self::Failed => false,
         }
     }
@@ -56,6 +58,7 @@ impl Cell {
             Self::Passed => "ok".to_owned(),
             Self::Took { time, .. } if self.has_passed() => format!("{:.1}", time.as_secs_f64()),
             Self::Took { time, .. } => format!("LATE {:.1}", time.as_secs_f64()),
+            Self::Rounds { stayed, unknown, all } => format!("{stayed}+{unknown}/{all}"),
             Self::Failed => "FAILED".to_owned(),
         }
     }

@@ -1,11 +1,13 @@
 //! One table of scenarios, which every client has to pass alike.
 //!
-//! - this file: the rows, in five sections
+//! - this file: the rows, in six sections
 //! - [`driver`]: runs the cells, and prints their times side by side
 //! - [`programs`], [`program`]: the columns, which are one small program for each language
 //! - [`run`]: a cluster with its programs, and the faults of its servers
 //! - [`work`]: the file in which the programs record their work, and the rules for that file
-//! - [`elections`], [`recipes`], [`deploys`], [`outages`], [`silence`], [`groups`]: the scripts
+//! - [`elections`], [`recipes`], [`deploys`], [`outages`], [`silence`], [`groups`],
+//!   [`late_writes`]: the scripts
+//! - [`link`]: a proxy that holds back writes
 //!
 //! docs/internals/testing.md explains how to select rows and columns.
 
@@ -13,6 +15,8 @@ mod deploys;
 mod driver;
 mod elections;
 mod groups;
+mod late_writes;
+mod link;
 mod outages;
 mod program;
 pub mod programs;
@@ -26,9 +30,10 @@ use quorate_client::Mode::{Ap, Cp};
 use self::driver::Row;
 use self::driver::Schedule::{Alone, LargeCluster, Mixed, SharedCluster};
 use self::elections::HolderFault;
+use self::late_writes::Writes;
 use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, Python, Rust};
 use self::programs::Role::{
-    Crowd, Election, Lister, Member, Owner, Reader, Semaphore, Shards, Updater, Writer,
+    Crowd, Election, Lister, Member, Owner, Reader, Rewriter, Semaphore, Shards, Updater, Writer,
 };
 use self::recipes::WorkerFault;
 
@@ -145,6 +150,35 @@ fn clients_keep_up_with_their_groups() {
         ];
         rows.extend(small.map(|row| row.in_mode(mode).on(SharedCluster)));
         rows.extend(large.map(|row| row.in_mode(mode).on(Alone)));
+    }
+    driver::run(rows);
+}
+
+#[test]
+#[ignore = "long: ninety clusters with paused servers"]
+fn a_late_attempt_never_undoes_a_later_write() {
+    // Only Rust and the command line have the calls of the last five rows.
+    let holders: &[Program] = &[Rust, Python, Asyncio, Elixir, Agent];
+    let mut rows = Vec::new();
+    for (calls, writes, columns) in [
+        ("up, draining", Writes::Metadata, holders),
+        ("set_meta twice", Writes::SetMeta, LIBRARIES),
+        ("register, release", Writes::Release, holders),
+        ("only service", Writes::OnlyService, &[Agent]),
+        ("join, leave", Writes::Leave, &[Rust, Cli]),
+        ("register --lease twice", Writes::OtherLease, &[Rust, Cli]),
+        ("batch of joins, leaves", Writes::Batch, &[Rust, Cli]),
+        ("revoke, create", Writes::Revoke, &[Rust, Cli]),
+        ("create, revoke", Writes::Create, &[Rust, Cli]),
+    ] {
+        // In `ap`, the last two faults would be no different from the first one, or from none.
+        for (mode, faults) in [(Cp, &late_writes::FAULTS[..]), (Ap, &late_writes::FAULTS[..4])] {
+            for &(name, fault) in faults {
+                let script = move |run: &mut _| late_writes::later_write_stays(run, writes, fault);
+                let row = Row::new(Rewriter, &format!("{calls}; {name}"), columns, script);
+                rows.push(row.in_mode(mode).on(late_writes::schedule(columns)));
+            }
+        }
     }
     driver::run(rows);
 }

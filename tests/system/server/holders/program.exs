@@ -84,6 +84,51 @@ defmodule Program do
     end)
   end
 
+  defp run("Rewriter") do
+    rounds = for key <- String.split(setting("KEYS")), do: spawn_link(fn -> rewrite(key) end)
+    IO.gets("")
+    Enum.each(rounds, &send(&1, :write))
+    Process.sleep(:infinity)
+  end
+
+  defp rewrite(key) do
+    client = Module.concat(Round, key)
+    {:ok, _} = Quorate.start_link([name: client] ++ client_options())
+    :yes = Quorate.register_name({client, "#{key}.kept"}, self())
+    {first, later} = prepare(setting("WRITES"), client, key)
+    record("ready/#{key}", "ok")
+    receive do: (:write -> :ok)
+
+    attempt("first/#{key}", first)
+    attempt("later/#{key}", later)
+    Process.sleep(:infinity)
+  end
+
+  defp prepare("Metadata", client, key) do
+    join = &Quorate.join({client, name()}, member: key, meta: %{state: &1}, defer: false)
+    :ok = join.("new")
+    {fn -> join.("up") end, fn -> join.("draining") end}
+  end
+
+  defp prepare("SetMeta", client, key) do
+    :yes = Quorate.register_name({client, key}, self())
+    set_meta = &Quorate.set_meta({client, key}, %{state: &1})
+    {fn -> set_meta.("up") end, fn -> set_meta.("draining") end}
+  end
+
+  defp prepare("Release", client, key) do
+    {fn -> Quorate.register_name({client, key}, self(), meta: %{state: "up"}) end,
+     fn -> Quorate.unregister_name({client, key}) end}
+  end
+
+  defp attempt(step, call) do
+    record(step, if(call.() in [:ok, :yes], do: "ok", else: "failed"))
+  catch
+    :exit, {:quorate, kind, why} ->
+      IO.puts("#{step}: #{kind}: #{inspect(why)}")
+      record(step, if(kind == :unknown, do: "unknown", else: "failed"))
+  end
+
   defp repeat(write) do
     try do
       write.()
@@ -120,6 +165,12 @@ defmodule Program do
     :ok = :file.write(file, "#{resource} #{value} #{worker()}\n")
   end
 
+  def client_options do
+    endpoints = String.split(System.fetch_env!("QUORATE_ENDPOINTS"), ",")
+    mode = String.to_atom(System.fetch_env!("QUORATE_MODE"))
+    [endpoints: endpoints, mode: mode, ttl: 1_000 * number("TTL")]
+  end
+
   def setting(name), do: System.fetch_env!("HOLDERS_#{name}")
   def number(name), do: String.to_integer(setting(name))
   def name, do: setting("NAME")
@@ -141,10 +192,7 @@ defmodule Leader do
 end
 
 {:ok, _} = Application.ensure_all_started(:quorate)
-endpoints = String.split(System.fetch_env!("QUORATE_ENDPOINTS"), ",")
-mode = String.to_atom(System.fetch_env!("QUORATE_MODE"))
-client = {Quorate, endpoints: endpoints, mode: mode, ttl: 1_000 * Program.number("TTL")}
-children = [client, Program.child(Program.setting("ROLE"))]
+children = [{Quorate, Program.client_options()}, Program.child(Program.setting("ROLE"))]
 # Without restarts, a crash ends the program and cannot go unnoticed.
 {:ok, supervisor} = Supervisor.start_link(children, strategy: :one_for_one, max_restarts: 0)
 # On SIGTERM, Erlang stops only the supervisors that belong to an application.

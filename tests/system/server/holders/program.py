@@ -6,12 +6,18 @@ import itertools
 import os
 import signal
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import quorate
 
-client = quorate.Client(os.environ["QUORATE_ENDPOINTS"], mode=os.environ["QUORATE_MODE"])
+
+def new_client():
+    return quorate.Client(os.environ["QUORATE_ENDPOINTS"], mode=os.environ["QUORATE_MODE"])
+
+
+client = new_client()
 role = os.environ["HOLDERS_ROLE"]
 name = os.environ["HOLDERS_NAME"]
 worker = os.environ["HOLDERS_WORKER"]
@@ -189,6 +195,75 @@ def serve():
             known = members
 
 
+def attempt(step, key, call):
+    try:
+        result = call()
+    except quorate.Error as error:
+        print(f"{step}/{key}: {error!r}", flush=True)
+        record(f"{step}/{key}", "unknown" if error.outcome == "unknown" else "failed")
+        return None
+    record(f"{step}/{key}", "ok")
+    return result
+
+
+def write_twice(key, line, lease, member):
+    writes = os.environ["HOLDERS_WRITES"]
+    write = {
+        "Metadata": lambda state: lease.join(name, key, meta={"state": state}),
+        "SetMeta": lambda state: member.set_meta({"state": state}),
+        "Release": lambda state: lease.register(key, worker, meta={"state": state}),
+    }[writes]
+    lease.register(f"{key}.kept", worker)
+    if writes != "Release":
+        write("new")
+    record(f"ready/{key}", "ok")
+    line.wait()
+
+    entry = attempt("first", key, lambda: write("up"))
+    if writes == "Release":
+        attempt("later", key, lambda: entry and lease.release(entry))
+    else:
+        attempt("later", key, lambda: write("draining"))
+    threading.Event().wait()
+
+
+def round_blocks(key):
+    """Returns the lease of a new client, and its membership if the round needs one."""
+    own = new_client()
+    if os.environ["HOLDERS_WRITES"] == "SetMeta":
+        return own.lease(ttl), own.group(name).join(key, ttl=ttl)
+    return own.lease(ttl), contextlib.nullcontext()
+
+
+def rewrite():
+    def run_round(key):
+        lease_block, member_block = round_blocks(key)
+        with lease_block as lease, member_block as member:
+            write_twice(key, line, lease, member)
+
+    line = threading.Event()
+    for key in os.environ["HOLDERS_KEYS"].split():
+        threading.Thread(target=run_round, args=[key]).start()
+    input()
+    line.set()
+    signal.pause()
+
+
+async def rewrite_async():
+    async def run_round(key):
+        lease_block, member_block = round_blocks(key)
+        async with lease_block as lease, member_block as member:
+            await asyncio.to_thread(write_twice, key, line, lease, member)
+
+    line = threading.Event()
+    keys = os.environ["HOLDERS_KEYS"].split()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(keys) + 1))
+    rounds = asyncio.gather(*map(run_round, keys))
+    await asyncio.to_thread(input)
+    line.set()
+    await rounds
+
+
 THREADS = {
     "Election": hold,
     "Semaphore": hold,
@@ -201,6 +276,7 @@ THREADS = {
     "Writer": write_name,
     "Updater": update,
     "Service": serve,
+    "Rewriter": rewrite,
 }
 TASKS = {
     "Election": hold_async,
@@ -210,6 +286,7 @@ TASKS = {
     "Owner": own_names_async,
     "Writer": lambda: asyncio.to_thread(write_name),
     "Updater": update_async,
+    "Rewriter": rewrite_async,
 }
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())

@@ -62,6 +62,8 @@ pub enum Role {
     Updater,
     /// Stays in a group, and prints who joins and leaves it.
     Service,
+    /// Makes two [writes](super::late_writes) for each of its keys, and records their results.
+    Rewriter,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -15,8 +15,8 @@ use super::run::Run;
 pub struct Work {
     pub offset: usize,
     pub resource: String,
-    /// A fencing token, or the length of a list.
-    value: String,
+    /// A fencing token, the length of a list, or the result of a call.
+    pub value: String,
     pub worker: usize,
 }
 
@@ -119,7 +119,7 @@ impl Run {
                     self.assert_one_count_at_a_time(work);
                 }
                 Role::Member | Role::Crowd | Role::Reader | Role::Lister | Role::Service => {}
-                Role::Owner | Role::Writer | Role::Updater => {}
+                Role::Owner | Role::Writer | Role::Updater | Role::Rewriter => {}
             }
         }
     }
