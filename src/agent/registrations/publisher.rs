@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Code, Holder, LeaseId, Meta};
+use quorate_api::{Code, Holder, LeaseId, Meta, Mode};
 use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -35,8 +35,9 @@ const LEASE_ID_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent joins or leaves.
 const CONCURRENCY: usize = 16;
 
-/// Publishes the members of an access token, until it has none. The lease is never revoked: the
-/// next incarnation of the agent, or another access token, takes its members over without a gap.
+/// Publishes the members of an access token, until it has none. A lease with members is never
+/// revoked: the next incarnation of the agent, or another access token, takes them over without a
+/// gap.
 pub(super) async fn publish(
     client: Client,
     token: AccessToken,
@@ -47,22 +48,27 @@ pub(super) async fn publish(
     let previous_id = saved_lease_id(&leases, &token);
     let lease = acquire_lease(&client, previous_id, || any_member(&wanted, &token)).await;
 
-    if let Some(lease) = &lease {
+    if let Some(lease) = lease {
+        let mode = client.mode();
         let publisher = MemberPublisher {
             client,
             token: token.clone(),
-            lease,
+            lease: &lease,
             wanted,
             joined: BTreeMap::new(),
         };
-        tokio::select! {
-            () = publisher.run() => {}
-            () = keep_saving_lease_id(&leases, &token, lease) => {}
+        let is_empty = tokio::select! {
+            is_empty = publisher.run() => is_empty,
+            () = keep_saving_lease_id(&leases, &token, &lease) => false,
+        };
+
+        // `ap` may still apply an abandoned join, which nobody would delete (protocol C6). Any
+        // other lease is dropped, so it expires with whatever it still holds.
+        if is_empty && mode == Mode::Ap {
+            tokio::spawn(lease.close());
         }
     }
 
-    // Dropping the lease stops its renewals, so it expires with whatever it still holds.
-    drop(lease);
     save_lease_id(&leases, &token, None);
 }
 
@@ -145,8 +151,9 @@ struct JoinedMember {
 }
 
 impl MemberPublisher<'_> {
-    /// Follows the wanted members, until the lease is no longer needed or has to expire.
-    async fn run(mut self) {
+    /// Follows the wanted members, until the lease is no longer needed or has to expire. Returns
+    /// whether the lease is known to be empty.
+    async fn run(mut self) -> bool {
         let mut next_anti_entropy = Instant::now();
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
@@ -156,7 +163,7 @@ impl MemberPublisher<'_> {
             // write. The next publisher moves the other members to a new lease before that.
             let errors = self.leave(&wanted).await;
             if errors.iter().any(is_forbidden) {
-                return;
+                return false;
             }
             let mut has_succeeded = errors.is_empty();
 
@@ -164,13 +171,14 @@ impl MemberPublisher<'_> {
             // left and another attempt would not help.
             if own_member.is_none() || Instant::now() >= next_anti_entropy {
                 let mut should_retry = false;
-                if let Err(error) = self.delete_unwanted_entries(&wanted).await {
-                    log_failure(own_member.as_ref(), &error);
+                let remaining = self.delete_unwanted_entries(&wanted).await;
+                if let Err(error) = &remaining {
+                    log_failure(own_member.as_ref(), error);
                     has_succeeded = false;
-                    should_retry = !is_final(&error);
+                    should_retry = !is_final(error);
                 }
                 if own_member.is_none() && !should_retry {
-                    return;
+                    return matches!(remaining, Ok(0));
                 }
                 next_anti_entropy = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
             }
@@ -184,7 +192,7 @@ impl MemberPublisher<'_> {
 
             // The channel closes when the agent stops.
             if let Ok(Err(_closed)) = timeout_at(next_anti_entropy, self.wanted.changed()).await {
-                return;
+                return false;
             }
         }
     }
@@ -263,15 +271,18 @@ impl MemberPublisher<'_> {
         has_succeeded
     }
 
-    /// Runs anti-entropy once.
-    async fn delete_unwanted_entries(&self, wanted: &WantedMembers) -> Result<(), Error> {
+    /// Runs anti-entropy once. Returns the number of members that remain in the lease.
+    async fn delete_unwanted_entries(&self, wanted: &WantedMembers) -> Result<usize, Error> {
+        let mut remaining = 0;
         for entry in self.lease.reconcile().await? {
             let Holder::Member(group, member) = entry.holder else { continue };
-            if !wanted.contains_key(&(group.clone(), member.clone())) {
+            if wanted.contains_key(&(group.clone(), member.clone())) {
+                remaining += 1;
+            } else {
                 self.client.leave(group, member, entry.token).await?;
             }
         }
-        Ok(())
+        Ok(remaining)
     }
 }
 
