@@ -88,6 +88,32 @@ fn c16_a_pause_of_the_only_node_expires_no_lease() {
 }
 
 #[test]
+fn c16_a_pause_of_the_leader_ends_with_a_response_that_has_waited_in_its_socket() {
+    // The rules judge the expiry. They run periodically, so the pause ends at each phase of theirs.
+    for pause_ms in (1_100..1_150).step_by(10) {
+        simulated(async |simulation, test| {
+            let nodes = Nodes::new(&simulation, &test, 3).await;
+            let [leader, follower, third] = nodes.roles().await;
+            let machine = nodes.machine(leader);
+
+            // No other leader can be elected, and a response is always on its way.
+            nodes.kill(third);
+            simulation.change_route(nodes.machine(follower), machine, |it| it.delay_ms = 150);
+            sleep(Duration::from_secs(1)).await;
+            nodes.call(leader, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":1000}"#).await;
+
+            machine.set_paused(true);
+            sleep(Duration::from_millis(pause_ms)).await;
+            machine.set_paused(false);
+            for (wait_ms, lives_on) in [(500, true), (1_000, false)] {
+                sleep(Duration::from_millis(wait_ms)).await;
+                assert_eq!(lives(&nodes, leader).await, lives_on);
+            }
+        });
+    }
+}
+
+#[test]
 fn c16_a_short_silence_postpones_an_expiry_and_only_two_election_timeouts_restart_the_ttl() {
     for (silence_ms, is_renewed, survives) in
         [(550, true, true), (550, false, false), (1_100, false, true)]

@@ -269,7 +269,9 @@ impl Leadership {
     fn follow_outage(&mut self, context: &Context, arriving: Option<&Reply>) {
         let node = context.node;
         let Some(state) = &node.state else { return };
-        if std::mem::replace(&mut self.resumed_ms, node.resumed_ms) != node.resumed_ms {
+        let has_resumed =
+            std::mem::replace(&mut self.resumed_ms, node.resumed_ms) != node.resumed_ms;
+        if has_resumed {
             self.outage_since_ms.get_or_insert(node.paused_ms);
         }
 
@@ -296,19 +298,23 @@ impl Leadership {
 
         let Some(since_ms) = self.outage_since_ms.take() else { return };
         let since_ms = since_ms.max(self.timers_ms.unwrap_or(now_ms));
-        if now_ms - since_ms >= at_most(context.timeouts(2.0)) {
-            self.end_outage(since_ms, now_ms);
+        // A pause is noticed up to a tick after its end. The leader may have had its quorum since
+        // then, from responses that waited in its sockets.
+        let ended_ms = if has_resumed { node.resumed_ms } else { now_ms };
+        if ended_ms >= since_ms + at_most(context.timeouts(2.0)) {
+            self.end_outage(since_ms, ended_ms);
         }
     }
 
-    fn end_outage(&mut self, since_ms: u64, now_ms: u64) {
+    fn end_outage(&mut self, since_ms: u64, ended_ms: u64) {
         let (calm_from_ms, calm_until_ms) = self.last_calm;
         let was_calm = calm_until_ms + 2 * TICK_MS >= since_ms;
         for timer in self.timers.values_mut() {
             // After an earlier outage without a keep-alive since, the timer has only stood still.
             let is_first_outage = was_calm && timer.renewed_ms >= calm_from_ms;
-            let stopped_ms = timer.started_ms + at_least(now_ms - since_ms);
-            timer.started_ms = if is_first_outage { now_ms } else { stopped_ms.min(now_ms) };
+            let stopped_ms = timer.started_ms + at_least(ended_ms - since_ms);
+            let resumed_ms = if is_first_outage { ended_ms } else { stopped_ms.min(ended_ms) };
+            timer.started_ms = timer.started_ms.max(resumed_ms);
         }
     }
 }
