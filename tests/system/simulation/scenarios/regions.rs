@@ -174,6 +174,22 @@ fn c20_requests_that_queue_at_a_disk_that_suddenly_slows_down_share_their_syncs(
 }
 
 #[test]
+fn c20_entries_that_wait_for_room_in_the_socket_keep_to_the_window() {
+    simulated(async |simulation, test| {
+        let regions = Regions::start(&simulation, &test, 250).await;
+        regions.nodes.change_peer_routes(|route| route.bytes_per_ms = Some(1_000));
+
+        // The rules judge the requests, of which one takes a round trip to enter the socket.
+        let body = format!(r#"{{"owner":"a","meta":{{"x":"{}"}}}}"#, "x".repeat(16_000));
+        join_all((0..40).map(async |number| {
+            sleep(Duration::from_millis(5 * number)).await;
+            regions.register(regions.leader, &format!("{JOB}-{number}"), &body).await;
+        }))
+        .await;
+    });
+}
+
+#[test]
 fn c13_two_candidates_whose_requests_cross_do_not_split_the_vote() {
     simulated(async |simulation, test| {
         let Regions { nodes, leader, .. } = Regions::start(&simulation, &test, 200).await;

@@ -104,8 +104,9 @@ impl Proposals {
         else {
             return Ok(());
         };
+        // The leader decides before the first byte, however long the rest waits for the socket.
         // Both the span and the round trip are measured with a tolerance.
-        let span_ms = newest.sent.ms - oldest.sent.ms;
+        let span_ms = newest.begun_ms - oldest.begun_ms;
         ensure!(
             span_ms <= at_most(at_most(latest_ms.max(*earlier_ms))),
             "has sent entries for {span_ms} ms without a response, at a round trip of \

@@ -37,6 +37,8 @@ pub struct Call {
     pub connection: Arc<PeerConnection>,
     pub request: RaftRequest,
     pub len: usize,
+    /// The time of the first byte. `sent` is that of the last.
+    pub begun_ms: u64,
     pub sent: EventTime,
     /// False if the request may have waited for a dial.
     pub is_prompt: bool,
@@ -303,6 +305,7 @@ impl Conversation {
             connection: frame.connection.clone(),
             request,
             len: frame.payload.len(),
+            begun_ms: frame.begun_ms,
             sent: now,
             is_prompt: now.ms > self.opened.ms + DIAL_ENDS_WITHIN_MS,
             received_ms: OnceLock::new(),

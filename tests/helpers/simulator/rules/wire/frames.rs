@@ -35,6 +35,8 @@ pub struct Frame {
     pub from: NodeId,
     pub to: NodeId,
     pub is_from_dialler: bool,
+    /// The time at which the first byte was sent. The rest may wait for room in the socket.
+    pub begun_ms: u64,
     pub sent_ms: u64,
     pub payload: Bytes,
 }
@@ -46,11 +48,13 @@ pub(super) struct FrameParser {
     /// `None` until the hello has been sent.
     connection: Option<Arc<PeerConnection>>,
     is_accepted: bool,
+    /// The beginning of the incomplete frame in each direction, if there is one.
+    begun_ms: [Option<u64>; 2],
 }
 
 impl FrameParser {
     pub fn new(id: usize, dialler: NodeId, listener: NodeId) -> Self {
-        Self { id, dialler, listener, connection: None, is_accepted: false }
+        Self { id, dialler, listener, connection: None, is_accepted: false, begun_ms: [None; 2] }
     }
 
     /// Returns the connection, once it has been accepted.
@@ -66,12 +70,15 @@ impl FrameParser {
         now_ms: u64,
         events: &mut Vec<Event>,
     ) {
+        let side = usize::from(is_from_dialler);
+        let begun_ms = *self.begun_ms[side].get_or_insert(now_ms);
         let Some(len) = buffer.first_chunk() else { return };
         let len = HEADER_LEN + u32::from_le_bytes(*len) as usize;
         if buffer.len() < len {
             return;
         }
         let payload = buffer.split_to(len).split_off(HEADER_LEN).freeze();
+        self.begun_ms[side] = None;
 
         let Self { id, dialler, listener, .. } = *self;
         let Some(connection) = self.connection.clone() else {
@@ -83,7 +90,8 @@ impl FrameParser {
         if self.is_accepted {
             let (from, to) =
                 if is_from_dialler { (dialler, listener) } else { (listener, dialler) };
-            let frame = Frame { connection, from, to, is_from_dialler, sent_ms: now_ms, payload };
+            let frame =
+                Frame { connection, from, to, is_from_dialler, begun_ms, sent_ms: now_ms, payload };
             events.push(Event::FrameSent(Arc::new(frame)));
         } else if !is_from_dialler {
             let reply = postcard::from_bytes(&payload).expect("a server replies to a hello");
