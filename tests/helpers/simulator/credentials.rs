@@ -12,6 +12,7 @@ pub const ADMIN: &str = "admin";
 pub const APPLICATION: &str = "application";
 pub const API_USERS: [&str; 2] = ["api-user", "other-api-user"];
 pub const GREEDY: &str = "greedy";
+pub const MODEST: &str = "modest";
 
 const TOKEN_PREFIX: &str = "token-of-";
 
@@ -35,5 +36,5 @@ pub fn file() -> String {
         let sha256 = HEXLOWER.encode(digest(&SHA256, access_token(name).as_bytes()).as_ref());
         json!({ "name": name, "sha256": sha256, "write": [""], "admin": name == ADMIN }).to_string()
     };
-    [ADMIN, APPLICATION, API_USERS[0], API_USERS[1], GREEDY].map(line).join("\n")
+    [ADMIN, APPLICATION, API_USERS[0], API_USERS[1], GREEDY, MODEST].map(line).join("\n")
 }

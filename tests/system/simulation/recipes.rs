@@ -257,7 +257,7 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
     }
 
     let resets = settings.start_resets(&nodes.cluster);
-    let greedy = GreedyClient::start(&nodes, &test, &[1, 2, 3], &settings);
+    let greedy = GreedyClient::start(&nodes.cluster, &test, &[1, 2, 3], &settings);
     tokio::select! {
         _ = join_all(workers.iter().map(|worker| keep_disturbing(&nodes, worker))) => {}
         () = inject_faults(ActiveFaults::new(&nodes), &workers, start, random) => {}

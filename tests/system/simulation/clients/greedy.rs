@@ -1,7 +1,9 @@
 //! A tenant that keeps exceeding the limits of a server, and then drops its connections. The rules
-//! check that it gets only its share, and that nothing of it remains.
+//! check that it gets only its share, and that nothing of it remains. Beside it, a modest tenant
+//! must still be served.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -11,13 +13,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, HTTP_PORT};
-use crate::credentials::{ADMIN, GREEDY, authorization};
+use crate::credentials::{ADMIN, GREEDY, MODEST, authorization};
 use crate::machines::{Machine, Process, Random};
 use crate::scenario::pick;
+use crate::scenarios::nodes::send_request;
 use crate::settings::{ClientLimits, Settings};
 
 /// The time in which a flood usually reaches its limit.
 const FILLED_AFTER: Duration = Duration::from_millis(500);
+/// The time in which large writes arrive. Their window is full for only a round trip or so.
+const ARRIVED_AFTER: Duration = Duration::from_millis(50);
 const META_LEN: usize = 16_000;
 /// This many large writes exceed a tenant's window of 512 KiB (protocol M7).
 const LARGE_WRITES: usize = 40;
@@ -36,13 +41,20 @@ enum Flood {
     LargeWrites(Mode),
 }
 
+/// The servers that are flooded.
+struct Target {
+    cluster: Arc<Cluster>,
+    servers: Vec<NodeId>,
+    has_credentials: bool,
+}
+
 /// Floods the servers until it is dropped.
 pub struct GreedyClient(Machine);
 
 impl GreedyClient {
     /// Returns `None` unless the settings have tiny limits.
     pub fn start(
-        cluster: &Cluster,
+        cluster: &Arc<Cluster>,
         test: &Process,
         servers: &[NodeId],
         settings: &Settings,
@@ -55,14 +67,16 @@ impl GreedyClient {
             floods.extend([Flood::WaitingReads, Flood::UnfinishedBodies]);
         }
 
-        let address = |id: &NodeId| SocketAddr::new(cluster.nodes[id].machine.ip(), HTTP_PORT);
-        let addresses = servers.iter().map(address).collect();
+        let target = Target {
+            cluster: cluster.clone(),
+            servers: servers.to_vec(),
+            has_credentials: settings.has_credentials,
+        };
         let random = cluster.simulation.fork();
         let machine = cluster.simulation.add_machine("greedy");
         let test = test.clone();
-        machine.start(move |process| {
-            keep_flooding([process, test], addresses, floods, limits, random)
-        });
+        machine
+            .start(move |process| keep_flooding([process, test], target, floods, limits, random));
         Some(Self(machine))
     }
 }
@@ -73,17 +87,18 @@ impl Drop for GreedyClient {
     }
 }
 
-/// During each flood, the second process opens a watch, for which it must get room.
+/// During each flood, the second process writes or opens a watch, for which it must get room.
 async fn keep_flooding(
     [process, modest]: [Process; 2],
-    addresses: Vec<SocketAddr>,
+    target: Target,
     floods: Vec<Flood>,
     limits: ClientLimits,
     mut random: Random,
 ) -> String {
     loop {
         sleep(Duration::from_millis(random.random_range(1_000..12_000))).await;
-        let address = pick(&mut random, &addresses);
+        let server = pick(&mut random, &target.servers);
+        let address = SocketAddr::new(target.cluster.nodes[&server].machine.ip(), HTTP_PORT);
         let flood = pick(&mut random, &floods);
         process.machine().note(&format!("FLOODS {address} with {flood:?}"));
 
@@ -95,7 +110,45 @@ async fn keep_flooding(
             send(&modest, address, &request).await
         };
         let duration = Duration::from_millis(pick(&mut random, &[30, 1_000, 4_000]));
-        let _ = timeout(duration, join(sending, watching)).await;
+        let writing = async {
+            // Without credentials, the second process is one tenant with all clients of the test.
+            if let Flood::LargeWrites(mode) = flood
+                && target.has_credentials
+            {
+                sleep(ARRIVED_AFTER).await;
+                target.check_large_write(&modest, server, mode, random.random()).await;
+            }
+        };
+        let _ = join(timeout(duration, join(sending, watching)), writing).await;
+    }
+}
+
+impl Target {
+    /// Checks that a large write of another tenant succeeds on healthy servers, unless the registry
+    /// is full. In `ap`, it does not even wait, whatever the faults (protocol M7).
+    async fn check_large_write(&self, modest: &Process, server: NodeId, mode: Mode, padding: u32) {
+        let Self { cluster, servers, .. } = self;
+        let timeout_ms = if mode == Mode::Cp { 5_000 } else { 40 };
+        let line = format!("PUT /v1/{mode}/groups/app-modest/members/m?timeout_ms={timeout_ms}");
+        let body = format!(r#"{{"meta":{{"x":"{padding:0META_LEN$}"}}}}"#);
+        let header = authorization(MODEST);
+
+        let before = (cluster.truth(), cluster.leading_term());
+        let sending = send_request(modest, &cluster.nodes[&server].machine, &line, &header, &body);
+        let response = timeout(Duration::from_secs(6), sending).await.ok().flatten();
+        let is_healthy = before.0.is_faultless(servers)
+            && before.1.is_some()
+            && before == (cluster.truth(), cluster.leading_term());
+
+        let is_right = match response.as_ref().map(|response| response.status) {
+            Some(200 | 201 | 507) => true,
+            Some(429) if mode == Mode::Ap => false,
+            _ => !is_healthy,
+        };
+        assert!(
+            is_right,
+            "a large write fails beside another tenant's (protocol M7): {response:?}"
+        );
     }
 }
 

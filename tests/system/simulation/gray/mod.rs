@@ -67,7 +67,7 @@ async fn run(simulation: Simulation, test: Process) {
         ..ApplicationSettings::draw(&mut random)
     };
     let mut applications = RunningApplications::start(&nodes.cluster, &voters, steady);
-    let greedy = GreedyClient::start(&nodes, &test, &voters, &settings);
+    let greedy = GreedyClient::start(&nodes.cluster, &test, &voters, &settings);
 
     let mut operator =
         Operator { nodes: nodes.clone(), deployment, client, clients, random, fault: None };
