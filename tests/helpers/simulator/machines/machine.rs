@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::disk::{DiskState, Drive, Files, ProcessDisk};
-use super::network::{Dialler, NameServers, Network, PathState};
+use super::network::{Dialler, NameServers, Network, PathState, RequestFault};
 use super::sockets::Sockets;
 use super::threads::SimulatedThreads;
 use super::trace::Trace;
@@ -267,6 +267,16 @@ impl Machine {
     pub fn unblock_connection(&self) {
         self.0.trace.mark_change();
         lock(&self.0.network).blocked.remove(&self.ip());
+    }
+
+    /// Sets a fault of the requests that begin with this text, in place of an earlier such fault.
+    pub fn disturb_requests(&self, beginning: String, fault: RequestFault) {
+        self.note(&format!("REQUESTS `{beginning}` are {fault:?}"));
+        lock(&self.0.network).request_faults.insert(self.ip(), (beginning, fault));
+    }
+
+    pub fn repair_requests(&self) {
+        lock(&self.0.network).request_faults.remove(&self.ip());
     }
 
     /// Makes timers and the boot clock run fast by `ppm` parts per million, or slow if negative.

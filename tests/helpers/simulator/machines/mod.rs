@@ -23,7 +23,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use self::activity::{Activity, DiskActivity, Step};
 pub use self::disk::Files;
 pub use self::machine::{Health, Machine, Process};
-pub use self::network::{Dialler, EndId, LinkState, NameServers, Passage, PathState, Route};
+pub use self::network::{
+    Dialler, EndId, LinkState, NameServers, Passage, PathState, RequestFault, Route,
+};
 pub use self::stepper::{Ending, STEP_MS_MAX, Simulation, simulate};
 pub use self::threads::wait_for;
 

@@ -7,6 +7,7 @@
 //! - A connection between peers breaks if data is unacknowledged for 2 s, which is the timeout that
 //!   a real node sets on its sockets.
 //! - A [`Route`] adds distance and limited bandwidth, and the faults that heartbeats do not notice.
+//! - A [`RequestFault`] strikes single requests of a client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
@@ -54,6 +55,16 @@ pub struct Route {
     /// connections in the other direction do.
     pub blocks_ports: bool,
     pub drops_everything: bool,
+}
+
+/// A fault of the HTTP requests of one machine that begin with a certain text.
+#[derive(Clone, Copy, Debug)]
+pub enum RequestFault {
+    /// The next such request arrives this late, even if its client has closed the connection by
+    /// then. A kernel keeps retransmitting for a closed socket.
+    Late { delay_ms: u64 },
+    /// Each such request breaks its connection, and never arrives.
+    Reset,
 }
 
 /// The traffic that gets from one machine to another.
@@ -164,6 +175,8 @@ pub struct Network {
     pub silent: BTreeSet<IpAddr>,
     /// The connection of each machine whose packets are all dropped, if any.
     pub blocked: BTreeMap<IpAddr, EndId>,
+    /// The fault of each machine's requests, with the beginning of those that it strikes.
+    pub request_faults: BTreeMap<IpAddr, (String, RequestFault)>,
     /// Something has arrived since this was last cleared.
     pub was_busy: bool,
     ends: Vec<End>,
@@ -189,6 +202,7 @@ impl Network {
             name_servers: NameServers::default(),
             silent: Default::default(),
             blocked: BTreeMap::new(),
+            request_faults: BTreeMap::new(),
             was_busy: false,
             ends: Default::default(),
             listeners: Default::default(),
@@ -394,11 +408,22 @@ impl Network {
     fn send(&mut self, from: EndId, segment: Segment) {
         let here = self.ends[from].machine;
         let there = self.ends[from ^ 1].machine;
-        let due = self.transmit(here, there, segment.len()) + self.latency_ms(here, there);
+        let mut due = self.transmit(here, there, segment.len()) + self.latency_ms(here, there);
+        if let Segment::Data(bytes) = &segment
+            && let Some(RequestFault::Late { delay_ms }) = self.request_fault(from, bytes)
+        {
+            self.request_faults.remove(&here);
+            due += delay_ms;
+        }
         if self.ends[from].sent.is_empty() {
             self.timers.insert((due, Timer::Arrival(from)));
         }
         self.ends[from].sent.push_back((due, segment));
+    }
+
+    fn request_fault(&self, from: EndId, bytes: &[u8]) -> Option<RequestFault> {
+        let (beginning, fault) = self.request_faults.get(&self.ends[from].machine)?;
+        bytes.starts_with(beginning.as_bytes()).then_some(*fault)
     }
 
     fn room(&self, end: EndId) -> usize {
@@ -503,6 +528,9 @@ impl Network {
         context: &Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if let Some(RequestFault::Reset) = self.request_fault(end, bytes) {
+            self.reset(end);
+        }
         if self.ends[end].is_closed {
             return Poll::Ready(Err(self.ends[end].error.unwrap_or(ErrorKind::BrokenPipe).into()));
         }

@@ -10,20 +10,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use quorate_api::{Meta, Mode, NodeId, Query, QueryResult};
-use quorate_client::{Call, CallOptions, Client, Group};
+use quorate_api::{Meta, Mode, NodeId, Page, Query, QueryResult};
+use quorate_client::{Call, CallOptions, Client, Group, Lease};
 use quorate_referee::internals::systems::Applications;
 use quorate_referee::{ApplicationHost, Noticed, Regions};
-use rand::RngExt;
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::faults::{DRIFT_PPM_MAX, disturb, repair};
-use super::guarantees::Guarantees;
+use super::guarantees::{Guarantees, LastWrite};
 use crate::cluster::{Cluster, HTTP_PORT, REQUEST_TIMEOUT};
 use crate::credentials::{APPLICATION, access_token};
-use crate::machines::{Machine, Process, Random, lock};
+use crate::machines::{Machine, Process, Random, RequestFault, lock};
 use crate::scenario::pick;
 
 const HOMES: [NodeId; 3] = [1, 2, 3];
@@ -36,6 +36,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The group of one more member beside each server, which keeps changing its metadata. The referee
 /// ignores keys with this prefix.
 const STATUS_GROUP: &str = "app-status";
+/// The group of the members that are written twice, and then never again.
+const FINAL_GROUP: &str = "app-final";
+const UP: &str = r#"{"is":"up"}"#;
+const DRAINING: &str = r#"{"is":"draining"}"#;
 
 #[derive(Clone, Copy, Debug)]
 pub struct ApplicationSettings {
@@ -121,6 +125,7 @@ impl RunningApplications {
 
         let mut watching = JoinSet::new();
         watching.spawn(watch_servers(cluster.clone(), servers.to_vec(), hosts[0].clone()));
+        watching.spawn(watch_members(cluster.clone(), hosts[0].clone()));
         Self {
             cluster: cluster.clone(),
             mode,
@@ -162,15 +167,8 @@ impl RunningApplications {
             let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
             let found = caller.call(Call::query(self.mode, &query), &options).await?.value;
             let last = host.status.borrow().clone();
-            let has_last = matches!(&found, QueryResult::Entry(entry) if entry.meta == last);
-
-            // Only `ap` repairs metadata. In `cp`, a write that had timed out may have overtaken
-            // the last one, and the application has to write again (protocol H11).
-            if !has_last && self.mode == Mode::Cp {
-                host.status.send_replace(last.clone());
-            }
             ensure!(
-                has_last,
+                matches!(&found, QueryResult::Entry(entry) if entry.meta == last),
                 "a member has last written {last:?}, but the registry has {found:?} (protocol H11)"
             );
         }
@@ -212,7 +210,10 @@ impl Host {
 
         let mut urls = Vec::from_iter(self.addresses.values().map(|it| format!("http://{it}")));
         urls.rotate_left(self.home as usize - 1);
-        tokio::spawn(self.clone().publish_status(builder.clone().endpoints(urls).build().unwrap()));
+        let client = builder.clone().endpoints(urls).build().unwrap();
+        let random = Random::seed_from_u64(process.client_env().random());
+        tokio::spawn(self.clone().publish_status(client.clone()));
+        tokio::spawn(self.clone().write_members(client, random));
 
         let applications = Applications {
             run: self.clone(),
@@ -241,6 +242,68 @@ impl Host {
             membership.set_meta(status.borrow_and_update().clone()).unwrap();
             status.changed().await.unwrap();
         }
+    }
+
+    /// Writes a new member whenever the status changes. Often, one of these writes or of the status
+    /// arrives seconds after the client has abandoned it.
+    async fn write_members(self: Arc<Self>, client: Client, mut random: Random) {
+        // The previous process may have been killed during a release.
+        self.machine.repair_requests();
+        let mut status = self.status.subscribe();
+        loop {
+            let Ok(lease) = client.lease(self.ttl).await else {
+                sleep(CHECK_PERIOD).await;
+                continue;
+            };
+            while lease.is_held() {
+                tokio::select! {
+                    changed = status.changed() => changed.unwrap(),
+                    _ = lease.lost() => break,
+                }
+                if random.random_ratio(2, 3) {
+                    let group = pick(&mut random, &[STATUS_GROUP, FINAL_GROUP, FINAL_GROUP]);
+                    let late = RequestFault::Late { delay_ms: random.random_range(1_000..8_000) };
+                    self.disturb_requests("PUT", group, late);
+                }
+
+                let member = format!("{}-{}", self.home, random.random::<u32>());
+                if let Some(last) = self.write_twice(&lease, &member, &mut random).await {
+                    lock(&self.guarantees).note_write(&self.machine, self.home, member, last);
+                }
+            }
+        }
+    }
+
+    /// Joins, and then changes the metadata or leaves. Returns `None` if nothing is promised.
+    async fn write_twice(
+        &self,
+        lease: &Lease,
+        member: &str,
+        random: &mut Random,
+    ) -> Option<LastWrite> {
+        let granted = lease.join(FINAL_GROUP, member, UP).await.ok()?;
+        if random.random_ratio(1, 3) {
+            let granted = lease.join(FINAL_GROUP, member, DRAINING).await.ok()?;
+            return Some(LastWrite::Updated(granted.entry.meta));
+        }
+
+        let fails = random.random_ratio(1, 3);
+        if fails {
+            self.disturb_requests("DELETE", FINAL_GROUP, RequestFault::Reset);
+        }
+        let released = lease.release(&granted).await;
+        if fails {
+            self.machine.repair_requests();
+        }
+
+        // The entries of a lost lease are deleted with the lease, in the background.
+        let is_done = released.is_ok() && lease.is_held();
+        Some(if is_done { LastWrite::Released } else { LastWrite::ReleaseFailed })
+    }
+
+    fn disturb_requests(&self, method: &str, group: &str, fault: RequestFault) {
+        let beginning = format!("{method} /v1/{}/groups/{group}/", self.mode);
+        self.machine.disturb_requests(beginning, fault);
     }
 }
 
@@ -280,7 +343,7 @@ async fn change_instances(host: Arc<Host>, mut random: Random) {
         if random.random_ratio(1, 3) {
             host.crashes.send_replace(());
         }
-        let status = pick(&mut random, &[r#"{"is":"up"}"#, r#"{"is":"draining"}"#]);
+        let status = pick(&mut random, &[UP, DRAINING]);
         host.status.send_replace(status.parse().unwrap());
     }
 }
@@ -308,5 +371,21 @@ async fn watch_servers(cluster: Arc<Cluster>, servers: Vec<NodeId>, host: Arc<Ho
         let is_faultless = truth == previous && truth.is_faultless(&servers);
         lock(&host.guarantees).note_servers(host.machine.true_time(), is_faultless);
         previous = truth;
+    }
+}
+
+/// Shows the guarantees which members the registry has.
+async fn watch_members(cluster: Arc<Cluster>, host: Arc<Host>) {
+    let page = Page { limit: 1_000, ..Page::default() };
+    let query = Query::Members { group: FINAL_GROUP.parse().unwrap(), page, node: None };
+    let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
+    loop {
+        sleep(2 * CHECK_PERIOD).await;
+        let Some(server) = cluster.leader() else { continue };
+        let asked = host.machine.true_time();
+        let listed = cluster.nodes[&server].caller.call(Call::query(host.mode, &query), &options);
+        if let Ok(QueryResult::Entries { entries, .. }) = listed.await.map(|reply| reply.value) {
+            lock(&host.guarantees).observe_members(&entries, asked);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Judges what the applications notice, by three guarantees to our users.
+//! Judges what the applications notice, by four guarantees to our users.
 //!
 //! - **One job, one holder.** In `cp`, two applications never rely on the same lock, even if one of
 //!   them is paused and would act on its belief when it resumes.
@@ -6,12 +6,15 @@
 //!   runs on a healthy machine, whatever happens to the servers.
 //! - **`ap` is right while the network is.** Without a fault, a lock is not granted twice. After
 //!   the faults, each lock has one holder, and each copy has exactly the instances that run.
+//! - **A write that is done stays done.** In `cp`, no abandoned request undoes a later write. In
+//!   `ap`, the holder removes such an effect within two keep-alives. A release that has failed is
+//!   finished as quickly (protocol H12).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_api::{Mode, NodeId};
+use quorate_api::{Entry, Meta, Mode, NodeId};
 use quorate_referee::{ApplicationEvent, Noticed, RequestKind};
 
 use crate::machines::Machine;
@@ -21,6 +24,7 @@ use crate::machines::Machine;
 const SURE_AFTER: Duration = Duration::from_secs(12);
 /// The time that an application needs after a TTL to join again and to update its copy.
 const REJOINED_AFTER: Duration = Duration::from_secs(3);
+const KEEP_ALIVES_PER_TTL: u32 = 3;
 
 pub struct Guarantees {
     mode: Mode,
@@ -46,6 +50,23 @@ struct Home {
     instances: BTreeSet<String>,
     listed: BTreeSet<String>,
     blocked: BTreeSet<RequestKind>,
+    /// The members that they will not write again.
+    written: BTreeMap<String, WrittenMember>,
+}
+
+/// The last call for a member, as its application saw it.
+#[derive(Debug, PartialEq)]
+pub enum LastWrite {
+    Updated(Meta),
+    Released,
+    ReleaseFailed,
+}
+
+struct WrittenMember {
+    last: LastWrite,
+    returned: Duration,
+    /// The time since which the registry has contradicted that call.
+    wrong_since: Option<Duration>,
 }
 
 impl Guarantees {
@@ -77,6 +98,42 @@ impl Guarantees {
         for home in self.homes.values_mut() {
             let calm = now.saturating_sub(home.last_fault.max(self.last_server_fault));
             home.is_settled |= calm >= self.ttl + REJOINED_AFTER;
+        }
+    }
+
+    pub fn note_write(&mut self, machine: &Machine, home: NodeId, member: String, last: LastWrite) {
+        machine.note(&format!("member {member} is {last:?}"));
+        let written = WrittenMember { last, returned: machine.true_time(), wrong_since: None };
+        self.homes.entry(home).or_default().written.insert(member, written);
+    }
+
+    /// Compares the last writes with a list of members that was requested at the time `asked`. A
+    /// member may always be missing, because its lease may have expired.
+    pub fn observe_members(&mut self, entries: &[Entry], asked: Duration) {
+        let listed = BTreeMap::from_iter(entries.iter().map(|it| (it.holder_text(), &it.meta)));
+        let repair_time = 2 * self.ttl / KEEP_ALIVES_PER_TTL;
+        for home in self.homes.values_mut() {
+            let last_fault = home.last_fault.max(self.last_server_fault);
+            let calm_since = last_fault.saturating_add(self.ttl + REJOINED_AFTER);
+            for (member, written) in home.written.iter_mut().filter(|(_, it)| it.returned < asked) {
+                let last = &written.last;
+                let meta = listed.get(member.as_str());
+                let Some(meta) = meta.filter(|it| *last != LastWrite::Updated((**it).clone()))
+                else {
+                    written.wrong_since = None;
+                    continue;
+                };
+
+                let wrong_since = *written.wrong_since.get_or_insert(asked);
+                let is_final = self.mode == Mode::Cp && *last != LastWrite::ReleaseFailed;
+                if is_final || asked.saturating_sub(wrong_since.max(calm_since)) > repair_time {
+                    self.violation.get_or_insert(format!(
+                        "a write does not stay done: member {member} is {last:?}, but has had \
+                         {meta:?} since {wrong_since:?} ({})",
+                        self.mode
+                    ));
+                }
+            }
         }
     }
 
@@ -179,9 +236,12 @@ impl Guarantees {
 
     pub fn check_recovered(&self) -> anyhow::Result<()> {
         let running = BTreeSet::from_iter(self.homes.values().flat_map(|it| it.instances.clone()));
-        for (id, Home { listed, blocked, .. }) in &self.homes {
+        for (id, Home { listed, blocked, written, .. }) in &self.homes {
             ensure!(*listed == running, "application {id} lists {listed:?} instead of {running:?}");
             ensure!(blocked.is_empty(), "application {id} is blocked: {blocked:?}");
+            for (member, WrittenMember { last, wrong_since, .. }) in written {
+                ensure!(wrong_since.is_none(), "a write does not stay done: {member} is {last:?}");
+            }
 
             // Each lock has the number of a home.
             let claiming = self.homes.values().filter(|home| home.claims.contains(id)).count();

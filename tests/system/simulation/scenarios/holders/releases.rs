@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::interceptor::Handling::{Ignore, Reset};
 use super::interceptor::{Interceptor, Request};
 use super::{LONG_TTL, SECOND, with_one_node};
+use crate::clients::applications::{ApplicationSettings, RunningApplications};
 use crate::scenarios::nodes::{Nodes, until};
 use crate::scenarios::simulated;
 
@@ -121,6 +122,19 @@ fn h12_a_release_that_fails_or_is_cancelled_is_retried_until_it_succeeds() {
             assert!(!network.take_requests().iter().any(is_deletion), "{mode} {way}");
         }
     });
+}
+
+#[test]
+fn applications_find_their_last_writes_despite_late_requests_and_failed_releases() {
+    for mode in Mode::ALL {
+        simulated(async |simulation, test| {
+            let nodes = Nodes::sure(&simulation, &test, 3).await;
+            let settings = ApplicationSettings { mode, ttl: 3 * SECOND, has_faults: false };
+            let mut applications = RunningApplications::start(&nodes.cluster, &[1, 2, 3], settings);
+            sleep(40 * SECOND).await;
+            applications.check_recovery().await.unwrap();
+        });
+    }
 }
 
 #[test]
