@@ -137,7 +137,7 @@ fn check_entry(entry: &OwnEntry) -> Result<()> {
 
 /// Returns whether an entry certainly consists of one large command or batch.
 fn is_large(entry: &OwnEntry) -> bool {
-    let is_single = entry.command.as_ref().is_some_and(|it| it.commands().len() == 1);
+    let is_single = entry.command.as_ref().is_some_and(|it| it.commands().count() == 1);
     entry.len > if is_single { SMALL_COMMAND_LEN_MAX } else { SHARED_ENTRY_LEN_MAX }
 }
 

@@ -206,6 +206,12 @@ impl CpResponses {
 
     fn check(&mut self, response: &Response, revision: u64) -> anyhow::Result<()> {
         let arrival = self.arrivals.remove(&response.request.id).expect("it was kept");
+        if let Some(incarnation) = response.content.header("quorate-incarnation")
+            && let Some(lease) = response.content.json()["lease"].as_str()
+        {
+            let found = self.model.lease(&lease.parse()?, None, incarnation.parse()?);
+            ensure!(found.is_ok(), "the lease is not live at that incarnation (protocol C6)");
+        }
         match &arrival.write {
             Some(write) => self.writes.check(&self.model, write, &arrival, response, revision),
             None => reads::check(&self.model, &arrival, response, revision),

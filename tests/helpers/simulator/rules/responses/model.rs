@@ -48,6 +48,7 @@ pub struct AppliedCommand<'a> {
     pub command: &'a Command,
     /// The credential whose leases the command may use.
     pub by: Option<&'a CredentialName>,
+    pub epoch: Option<&'a LeaseEpoch>,
     pub outcome: Outcome,
     /// The revision of the table after the command.
     pub revision: u64,
@@ -151,7 +152,8 @@ impl Model {
         let mut applied = Vec::new();
         for write in log_command.writes() {
             let by = write.by.as_ref();
-            let fenced = write.epoch.as_ref().and_then(|epoch| self.record_epoch(epoch, by).err());
+            let epoch = write.epoch.as_ref();
+            let fenced = epoch.and_then(|epoch| self.record_epoch(epoch, by).err());
             for command in &write.commands {
                 let revision_before = self.revision();
                 let outcome = match &fenced {
@@ -161,7 +163,14 @@ impl Model {
                 let outcome = outcome.unwrap_or_else(Outcome::Rejected);
                 let revision = self.revision();
                 let has_changed_table = revision > revision_before;
-                applied.push(AppliedCommand { command, by, outcome, revision, has_changed_table });
+                applied.push(AppliedCommand {
+                    command,
+                    by,
+                    epoch,
+                    outcome,
+                    revision,
+                    has_changed_table,
+                });
             }
         }
         applied

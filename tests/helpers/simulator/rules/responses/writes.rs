@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use quorate_api::{
-    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, JoinBody, Mode,
-    NodeId, Outcome, RegisterBody, Rejection, Token, batch, committed, read,
+    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, JoinBody,
+    LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection, Token, batch, committed,
+    read,
 };
 use quorate_server::internals::raft::Freeze;
 
@@ -34,11 +35,13 @@ pub struct SentWrite {
     is_batch: bool,
     /// The TTL of the lease that the server has to create for the entry (protocol H7).
     ttl_ms: Option<u64>,
+    epoch: Option<LeaseEpoch>,
 }
 
 struct LoggedCommand {
     fingerprint: Fingerprint,
     by: Option<CredentialName>,
+    epoch: Option<LeaseEpoch>,
     outcome: Outcome,
     revision: u64,
 }
@@ -72,11 +75,13 @@ impl Writes {
                 *self.allowances.entry(fingerprint).or_default() += 1;
             }
         }
-        Some(SentWrite { actions, fingerprints, is_batch: request.route() == ["batch"], ttl_ms })
+        let is_batch = request.route() == ["batch"];
+        let epoch = request.content.header("quorate-epoch").and_then(|text| text.parse().ok());
+        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, epoch })
     }
 
     pub fn note_applied(&mut self, applied: AppliedCommand<'_>) -> anyhow::Result<()> {
-        let AppliedCommand { command, by, outcome, revision, has_changed_table } = applied;
+        let AppliedCommand { command, by, epoch, outcome, revision, has_changed_table } = applied;
         let mut fingerprint = Fingerprint::of(command.node, &command.action);
         if !self.requested.contains(&fingerprint) {
             // The server has chosen the id of the lease.
@@ -86,7 +91,9 @@ impl Writes {
         if has_changed_table {
             self.spend(fingerprint).with_context(|| format!("revision {revision}: {outcome:?}"))?;
         }
-        self.logged.push(LoggedCommand { fingerprint, by: by.cloned(), outcome, revision });
+        let by = by.cloned();
+        let epoch = epoch.cloned();
+        self.logged.push(LoggedCommand { fingerprint, by, epoch, outcome, revision });
         Ok(())
     }
 
@@ -111,13 +118,9 @@ impl Writes {
         match problem["outcome"].as_str() {
             Some("not_applied") => write.fingerprints.iter().try_for_each(|it| self.spend(*it)),
             Some("unknown") => {
-                let is_idempotent =
-                    write.ttl_ms.is_none() && write.actions.iter().all(is_idempotent);
-                let is_right = match write.is_batch {
-                    // A retry could undo a later command of the same batch.
-                    true => is_idempotent || problem["retryable"] == false,
-                    false => problem["retryable"] == is_idempotent,
-                };
+                let fenced = write.epoch.as_ref().map(|epoch| &epoch.lease);
+                let is_safe = write.actions.iter().all(|action| may_be_retried(action, fenced));
+                let is_right = problem["retryable"] == is_safe;
                 ensure!(is_right, "the advice about a retry is wrong (protocol C6)");
                 Ok(())
             }
@@ -200,6 +203,9 @@ impl Writes {
             Vec::from_iter(first.iter().map(|logged| &logged.outcome))
         );
 
+        let has_epoch = |row: &&[LoggedCommand]| row[0].epoch == write.epoch;
+        ensure!(rows.iter().any(has_epoch), "the log has another epoch (protocol C6)");
+
         let binds_lease = write.actions.iter().any(|action| action.lease_bound_to().is_some());
         let is_restricted = |row: &&[LoggedCommand]| row[0].by.as_ref() == arrival.lease_scope();
         ensure!(
@@ -224,7 +230,8 @@ fn claimed_outcomes(write: &SentWrite, response: &Response) -> anyhow::Result<Ve
     let body = &response.content.body;
     committed::decode(|| {
         Ok(if response.status >= 300 {
-            vec![Outcome::Rejected(rejection_in(response)?)]
+            // A stale epoch rejects all commands of a batch.
+            vec![Outcome::Rejected(rejection_in(response)?); write.actions.len()]
         } else if write.is_batch {
             batch::read_results(Mode::Cp, &write.actions, body)?
         } else {
@@ -233,17 +240,16 @@ fn claimed_outcomes(write: &SentWrite, response: &Response) -> anyhow::Result<Ve
     })
 }
 
-/// Follows the list in protocol C6.
-fn is_idempotent(action: &Action) -> bool {
-    matches!(
-        action,
-        Action::Register { lease: Some(_), condition: Condition::Free, .. }
-            | Action::Join { .. }
-            | Action::Unregister { token: Some(_), .. }
-            | Action::Leave { token: Some(_), .. }
-            | Action::RevokeLease { .. }
-            | Action::CreateLease { lease: Some(_), .. }
-    )
+/// Follows the list in protocol C6. `fenced` is the lease whose epoch the request carries.
+fn may_be_retried(action: &Action, fenced: Option<&LeaseId>) -> bool {
+    match action {
+        Action::Unregister { token, .. } | Action::Leave { token, .. } => token.is_some(),
+        Action::CreateLease { lease, .. } => lease.is_none(),
+        Action::Register { lease: Some(lease), condition: Condition::Free, .. }
+        | Action::Join { lease: Some(lease), .. }
+        | Action::RevokeLease { lease, .. } => fenced == Some(lease),
+        Action::Register { .. } | Action::Join { .. } => false,
+    }
 }
 
 fn without_lease(action: &Action) -> Action {

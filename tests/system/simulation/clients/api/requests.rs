@@ -28,7 +28,7 @@ const LEFT_OUT: [&str; 3] = [
     "/v1/faults",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 1] = ["forward"];
+const ONLY_IN_CP: [&str; 2] = ["forward", "quorate-epoch"];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -147,6 +147,7 @@ impl RequestSource {
         }
         if feature.method == "put" && values.contains_key("ttl_ms") {
             values.remove("lease");
+            values.remove("quorate-epoch");
         }
         if values.contains_key("r") {
             values.insert("consistency", ("query", json!("quorum")));
@@ -192,6 +193,10 @@ impl RequestSource {
             "tokens" | "seen" => json!([learned("token")?]),
             "min_revision" | "since" | "last-event-id" => json!(learned("revision")?),
             "if-match" => json!(format!("\"{}\"", learned("revision")?)),
+            "quorate-epoch" => {
+                let epoch = random.random_range(0..3);
+                json!(format!("{} {} {epoch}", learned("lease")?, learned("revision")?))
+            }
             "if-none-match" => json!("*"),
             "ttl_ms" => json!(pick(random, &[1_000, 2_000])),
             "timeout_ms" => json!(pick(random, &[20, 300, 1_500])),
