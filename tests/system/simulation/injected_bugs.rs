@@ -121,6 +121,8 @@ bugs! {
     losers_that_are_not_notified_are_found:
         "mute-losers", Referee(Mode::Ap, "halves"), "losers-notified";
     two_holders_of_a_lock_are_found: "early-expiry", Applications(Mode::Cp), "two holders";
+    a_late_attempt_that_undoes_a_write_is_found:
+        "ignore-epochs", Applications(Mode::Cp), "a write does not stay done";
     #[ignore = "long: the referee detects the same bug"]
     a_stale_response_breaks_a_rule: "local-reads", Rules(Mode::Cp, "none"), "protocol C";
     #[ignore = "long: the referee detects the same bug"]
