@@ -403,12 +403,14 @@ impl Bindings {
     pub fn compare_meta(&mut self, listed: &[Entry]) -> Vec<Entry> {
         let mut outdated = Vec::new();
         for entry in listed {
-            match self.action_if_held(entry.token) {
+            match self.action_if_held(&entry.holder) {
                 // The metadata is right, so adopt the server's revision to make the digests agree.
                 Some(Action::Register { meta, .. } | Action::Join { meta, .. })
                     if meta == entry.meta =>
                 {
-                    self.set_status(&entry.holder, EntryStatus::Held, Some(entry));
+                    if !self.is_second_grant(entry) {
+                        self.set_status(&entry.holder, EntryStatus::Held, Some(entry));
+                    }
                 }
                 // A join has no condition, so it could bring back a member that must not rejoin.
                 Some(Action::Join { .. }) if !self.members_rejoin => {}
@@ -426,9 +428,16 @@ impl Bindings {
         outdated
     }
 
-    /// Returns the last command for the entry with this fencing token, if it is still held.
-    pub fn action_if_held(&self, token: Token) -> Option<Action> {
-        self.tokens.get(&token).map(|holder| self.entries[holder].action.clone())
+    /// Returns the last command for an entry, if it is still held.
+    pub fn action_if_held(&self, holder: &Holder) -> Option<Action> {
+        let binding = self.entries.get(holder)?;
+        (binding.state.borrow().status == EntryStatus::Held).then(|| binding.action.clone())
+    }
+
+    /// Returns whether an entry is held with another fencing token than this grant's. In `ap`, an
+    /// abandoned attempt makes such a grant at a server that has not seen the retry yet.
+    pub fn is_second_grant(&self, grant: &Entry) -> bool {
+        !self.tokens.contains_key(&grant.token) && self.action_if_held(&grant.holder).is_some()
     }
 }
 

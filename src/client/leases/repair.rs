@@ -153,7 +153,17 @@ impl LeaseRenewer {
             return Ok(Vec::new());
         };
 
-        let outdated = self.bindings().compare_meta(&status.entries);
+        // Of two grants, the entry shows the metadata that was written last (protocol A7). The list
+        // does not say which that is.
+        let mut listed = status.entries.clone();
+        for grant in &mut listed {
+            let is_second = self.bindings().is_second_grant(grant);
+            if is_second && let Some(shown) = self.look_up(&grant.holder).await? {
+                grant.meta = shown.meta;
+            }
+        }
+
+        let outdated = self.bindings().compare_meta(&listed);
         repair_each(outdated, |entry| self.write_again(entry, &lease)).await?;
         Ok(status.entries)
     }
@@ -183,7 +193,7 @@ impl LeaseRenewer {
         }
 
         // The condition keeps the write from registering a name that has just been deleted.
-        let Some(action) = self.bindings().action_if_held(entry.token) else { return Ok(()) };
+        let Some(action) = self.bindings().action_if_held(&entry.holder) else { return Ok(()) };
         let action = action.with_condition(Condition::Token(entry.token));
         match self.write_entry(&self.client, &entry.holder, &action, lease, Purpose::Restore).await
         {
@@ -201,10 +211,7 @@ impl LeaseRenewer {
     async fn delete_late_grant(&self, entry: &Entry) -> Result<(), Error> {
         // The deletion would also hit the grant of a twin, which is not this lease's to delete
         // (protocol A7).
-        let shown = match &entry.holder {
-            Holder::Owner(name, _) => self.client.whereis(name).await?,
-            Holder::Member(group, member) => self.client.membership(group, member).await?,
-        };
+        let shown = self.look_up(&entry.holder).await?;
         if shown.is_some_and(|shown| shown.holder == entry.holder && shown.lease != entry.lease) {
             return Ok(());
         }
@@ -212,6 +219,14 @@ impl LeaseRenewer {
         match self.delete_grant(&entry.holder, entry.token).await {
             Ok(_) | Err(Error::Rejected(_)) => Ok(()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the entry that a server shows for the key of this holder.
+    async fn look_up(&self, holder: &Holder) -> Result<Option<Entry>, Error> {
+        match holder {
+            Holder::Owner(name, _) => self.client.whereis(name).await,
+            Holder::Member(group, member) => self.client.membership(group, member).await,
         }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Change, DeleteOutcome, Filter, Mode};
+use quorate_api::{Change, DeleteOutcome, Filter, Mode, Page};
 use quorate_client::{
     Client, ClientEvent, Election, Group, HeldEntryLoss, InboxUpdate, LeaseLoss, MoveReason,
     NameLoss, Watch, WatchUpdate,
@@ -429,4 +429,29 @@ fn h11_the_registry_ends_with_the_last_metadata_of_a_holder_that_has_failed_over
             assert_eq!(listed.map(|it| it.unwrap().unwrap()).map(|it| (it.token, it.meta)), last);
         });
     }
+}
+
+#[test]
+fn h11_the_metadata_of_a_second_grant_from_an_abandoned_join_is_overwritten() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let client = client(&nodes, &[nodes.url(1), nodes.url(2)]);
+        let ttl = Duration::from_secs(9);
+        let lease = client.with_timeout(Duration::from_secs(2)).lease(ttl).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+
+        // The server gets the abandoned join before it hears of the others.
+        nodes.isolate(1);
+        nodes.machine(1).set_paused(true);
+        lease.join("web", "a", r#"{"is":"up"}"#).await.unwrap();
+        let last = lease.join("web", "a", r#"{"is":"draining"}"#).await.unwrap().entry.meta;
+        nodes.machine(1).set_paused(false);
+        sleep(Duration::from_millis(100)).await;
+        nodes.heal();
+
+        sleep(2 * ttl / 3).await;
+        let grants = client.lease_status(&lease.id(), Page::default()).await.unwrap().unwrap();
+        assert_eq!(grants.entries.len(), 2);
+        assert_eq!(client.membership("web", "a").await.unwrap().unwrap().meta, last);
+    });
 }
