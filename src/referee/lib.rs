@@ -109,7 +109,9 @@ pub use crate::shared::history::{
     FaultState, HISTORY_FORMAT, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
     OpFailure, Operation, Process, RegisterResult, Side, View, WhereisResult,
 };
-pub use crate::shared::noticed::{ApplicationEvent, ApplicationHost, Noticed, RequestKind};
+pub use crate::shared::noticed::{
+    ApplicationEvent, ApplicationHost, EditOutcome, Noticed, RequestKind,
+};
 pub use crate::shared::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::shared::system::{
     Capabilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,

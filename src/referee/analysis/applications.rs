@@ -148,6 +148,9 @@ impl<'a> ApplicationLog<'a> {
                 self.lists.entry(*home).or_default().push((time, instances));
             }
 
+            // The editor's calls decide a guarantee, but no figure.
+            ApplicationEvent::Edited { .. } | ApplicationEvent::ReadBack { .. } => {}
+
             ApplicationEvent::Stopped => self.end = self.end.min(time),
         }
     }

@@ -26,6 +26,7 @@ pub enum GuaranteeId {
     AllAnswer,
     AnswersFit,
     Durable,
+    WritesStayDone,
     NothingLost,
     NothingResurrected,
     NothingInvented,

@@ -50,6 +50,7 @@ mod stale_owners_fenced;
 mod tokens_rise;
 mod watch_exact;
 mod watch_view;
+mod writes_stay_done;
 
 use rayon::prelude::*;
 
@@ -101,6 +102,7 @@ guarantees! {
     all_answer,
     answers_fit,
     durable,
+    writes_stay_done,
     nothing_lost,
     nothing_resurrected,
     nothing_invented,

@@ -104,12 +104,14 @@ pub fn check(guarantee: &Guarantee, table: &[Mutation]) {
     let systems: BTreeSet<&str> = table.iter().flat_map(Mutation::systems).collect();
     let mut wrong = Vec::new();
     for system in systems {
-        // A verdict can be attributed to a mutation only if the guarantee held before.
+        // A verdict can be attributed to a mutation only if the guarantee held before. If the run
+        // lacks the guarantee's workload, there is no case until a mutation adds one.
         let real = timeline_of(system);
         let before = guarantee.judge(real);
+        let lacks_workload = before.cases == 0 && !(guarantee.applies)(real.run);
         assert_eq!(
             before.verdict,
-            Verdict::Holds,
+            if lacks_workload { Verdict::Unknown } else { Verdict::Holds },
             "{system}, unchanged: {} {:#?}",
             before.detail,
             before.evidence()

@@ -12,7 +12,7 @@ use super::figures::{duration, longest_stall};
 use super::findings::Findings;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{enumerate, plural, servers};
-use crate::guarantees::{CheckedGuarantee, Verdict};
+use crate::guarantees::{CheckedGuarantee, GuaranteeId, Verdict};
 use crate::shared::facts::FactKind;
 use crate::shared::finished::{FinishedRun, RunSet};
 use crate::shared::system::Guarantees;
@@ -115,10 +115,11 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
 
 /// Says whether all reads and writes of the run were linearizable, if that is known.
 pub(super) fn linearizability(found: &Findings) -> Option<&'static str> {
-    let checks = found
-        .guarantees
-        .iter()
-        .filter(|guarantee| guarantee.id.is_linearizability() && guarantee.tested);
+    let checks = found.guarantees.iter().filter(|guarantee| {
+        // The editors' calls are reads and writes of the run too, with a check of their own.
+        let is_of_editors = guarantee.id == GuaranteeId::WritesStayDone;
+        (guarantee.id.is_linearizability() || is_of_editors) && guarantee.tested
+    });
     match checks.map(|guarantee| guarantee.verdict).max()? {
         Verdict::Holds => Some("The run was linearizable."),
         Verdict::Violated => Some("The run was not linearizable."),

@@ -4,12 +4,13 @@
 //! *applications* do: they use the system's own client library, with its retries and failover.
 //! Beside each server, their *home*, run a writer, a reader, a candidate for each lock, instances
 //! of a service, and a local copy of that service's member list. They record only what they
-//! *notice*, such as a lost lock or a blocked request.
+//! *notice*, such as a lost lock or a blocked request. In `cp` there is also an *editor*, the only
+//! writer of a group, which records the result of each call.
 //!
 //! The applications' requests bypass the history, so the guarantees could not explain their
 //! entries. Those entries are therefore left out of every view, watch and list of conflicts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_api::NodeId;
@@ -26,6 +27,11 @@ pub const APPLICATION_PREFIX: &str = "app-";
 /// server beside which it is held first.
 pub fn lock_name(lock: NodeId) -> String {
     format!("{APPLICATION_PREFIX}lock-{lock}")
+}
+
+/// Returns the name of the group that the editor beside a server writes.
+pub fn edited_group(home: NodeId) -> String {
+    format!("{APPLICATION_PREFIX}edited-{home}")
 }
 
 /// A run, as its applications see it.
@@ -71,6 +77,15 @@ pub enum ApplicationEvent {
     InstanceCrashed { instance: String },
     /// The local copy of the service has changed.
     Listed { instances: BTreeSet<String> },
+    /// A call of the editor has returned, after any number of attempts.
+    Edited {
+        member: String,
+        /// The metadata of a join, or `None` for a leave.
+        meta: Option<String>,
+        outcome: EditOutcome,
+    },
+    /// The editor has read its group, and found these members with this metadata.
+    ReadBack { members: BTreeMap<String, String> },
     /// The applications have stopped, because the run ends.
     Stopped,
 }
@@ -81,6 +96,18 @@ pub enum ApplicationEvent {
 pub enum RequestKind {
     Write,
     Read,
+}
+
+/// The result of an editor's call, as the client library has reported it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum EditOutcome {
+    /// The call has taken effect, and has no effect later.
+    Done,
+    /// The call has no effect, now or later.
+    NotApplied,
+    /// The call may have taken effect, or may do so at any later time.
+    Unknown,
 }
 
 /// An event, with the server beside which it happened.

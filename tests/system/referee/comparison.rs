@@ -136,6 +136,7 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
         "one-owner",
         "minority-refuses",
         "majority-goes-on",
+        "writes-stay-done",
     ] {
         assert_eq!(verdict_on(cp, id), Verdict::Holds, "{id}: {}", shown(cp));
     }

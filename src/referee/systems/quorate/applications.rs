@@ -223,6 +223,12 @@ impl Applications {
 
     /// Returns a new client, which tries the nearest servers first.
     fn client(&self) -> Client {
+        let client = self.builder_with_endpoints().build().expect("the URLs are valid");
+        client.with_options(self.options.clone())
+    }
+
+    /// Returns the settings of a client that knows all servers, with the nearest ones first.
+    pub(super) fn builder_with_endpoints(&self) -> ClientBuilder {
         // Servers at the same distance are tried in a circle that begins at the home, so that the
         // applications of different homes do not all fail over to the same server.
         let mut servers = Vec::from_iter(&self.addresses);
@@ -233,8 +239,7 @@ impl Applications {
         });
 
         let urls = servers.iter().map(|(_, address)| format!("http://{address}"));
-        let builder = self.builder.clone().endpoints(urls);
-        builder.build().expect("the URLs are valid").with_options(self.options.clone())
+        self.builder.clone().endpoints(urls)
     }
 
     /// Returns the time that a request may take merely because the servers are far apart.

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::application_network::ApplicationNetwork;
 use super::applications::Applications;
 use super::client::{self, ConsistencyOptions, RegistryClient};
+use super::editor::Editor;
 use super::node::Node;
 use super::{POLL_PERIOD, watch};
 use crate::shared::facts::{Fact, FactKind};
@@ -143,6 +144,12 @@ impl Running for Cluster {
                 options: CallOptions { consistency, acks, ..CallOptions::default() },
                 request_pause: APPLICATION_REQUEST_PAUSE,
             };
+
+            // In `ap`, a late attempt may take effect, and a read may be stale, so no read would
+            // prove anything.
+            if self.mode == Mode::Cp {
+                tasks.spawn(Editor::beside(&applications).run_until(end));
+            }
             tasks.spawn(applications.run_until(end));
         }
         tasks.join_all().await;

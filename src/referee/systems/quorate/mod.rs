@@ -10,11 +10,13 @@
 //! - [`client`]: the referee's operations
 //! - [`watch`]: the referee's watches
 //! - [`applications`]: locks and a service with the client library, behind [`application_network`]
+//! - [`editor`]: an application that looks for late effects of the library's retries
 
 mod application_network;
 pub mod applications;
 pub mod client;
 mod cluster;
+mod editor;
 mod faults;
 mod members;
 mod node;

@@ -1,0 +1,149 @@
+//! An application that edits a group through the Rust client library, to find attempts that take
+//! effect after their call has returned.
+//!
+//! One *editor* runs beside each server, its *home*, and is the only writer of its group. In each
+//! round, it joins as a member, changes the member's metadata or leaves, and reads the group. It
+//! makes one call at a time, and records each call once, however many attempts the library made.
+//!
+//! Everything else serves to provoke a late attempt, and to keep its effect visible:
+//!
+//! - An editor writes only while its client uses its home, so that each server has a writer.
+//! - It rests for most of the time, so that a fault usually meets the join that begins a round. The
+//!   call that follows is the one that a late attempt of the join would undo.
+//! - After a failover or a failure, it never writes that member again. It waits until its home
+//!   responds, and continues as a new member, with a new client and a new lease.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use quorate_client::{Client, ClientBuilder, ClientEvent, Error, Lease};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::applications::Applications;
+use crate::shared::noticed::{
+    ApplicationEvent, ApplicationHost, EditOutcome, Noticed, edited_group,
+};
+
+/// The rest before each round.
+const ROUND_PAUSE: Duration = Duration::from_millis(400);
+/// The timeout of a write. The first attempt gets half of it, which is shorter than a pause of a
+/// server. The other half has to outlast an election, because an unknown outcome proves nothing.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The TTL of the leases. It is longer than any run, so that no expiry explains a missing member.
+const TTL: Duration = Duration::from_hours(24);
+
+/// The editor beside one server of `cp`.
+pub struct Editor {
+    run: Arc<dyn ApplicationHost>,
+    home: NodeId,
+    group: String,
+    /// The settings of a client that knows all servers, and tries the home first.
+    writers: ClientBuilder,
+    /// A client that knows only the home. Its reads are linearizable, even in `cp-stale`.
+    reader: Client,
+}
+
+impl Editor {
+    /// Returns an editor with the home and the network of these applications.
+    pub fn beside(applications: &Applications) -> Self {
+        let home = applications.home;
+        let url = format!("http://{}", applications.addresses[&home]);
+        let reader = applications.builder.clone().endpoints([url]);
+        Self {
+            run: applications.run.clone(),
+            home,
+            group: edited_group(home),
+            writers: applications.builder_with_endpoints().timeout(WRITE_TIMEOUT),
+            reader: reader.build().expect("the URL is valid"),
+        }
+    }
+
+    /// Edits one member after another until `end`.
+    pub async fn run_until(self, end: Instant) {
+        let editing = async {
+            for number in 1_u64.. {
+                while !self.read_back().await {
+                    sleep(ROUND_PAUSE).await;
+                }
+                let _ = self.edit(&format!("member-{number}")).await;
+            }
+        };
+        let _ = timeout_at(end, editing).await;
+    }
+
+    /// Edits a member until the client fails over, or a call fails. The lease is then dropped but
+    /// not revoked, so the member stays as it is.
+    async fn edit(&self, member: &str) -> Result<(), Error> {
+        let has_moved = Arc::new(AtomicBool::new(false));
+        let flag = has_moved.clone();
+        let builder = self.writers.clone().on_event(move |event| {
+            if let ClientEvent::Moved { .. } = event {
+                flag.store(true, Ordering::Relaxed);
+            }
+        });
+        let client = builder.build().expect("the URLs are valid");
+
+        // A failure must not make the editor create leases in a tight loop.
+        let (lease, ()) = tokio::join!(client.single_lease(TTL), sleep(ROUND_PAUSE));
+        let lease = lease?;
+
+        let mut round = 0;
+        while !has_moved.load(Ordering::Relaxed) {
+            round += 1;
+            self.write_twice(&lease, member, round).await?;
+            self.read_back().await;
+            sleep(ROUND_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Joins the group. Then changes the member's metadata in an odd round, or else leaves.
+    async fn write_twice(&self, lease: &Lease, member: &str, round: u64) -> Result<(), Error> {
+        let join = async |state: &str| {
+            let meta = format!(r#"{{"{state}":{round}}}"#);
+            let result = lease.join(self.group.as_str(), member, meta.as_str()).await;
+            self.record_edit(member, Some(meta), result)
+        };
+
+        let granted = join("up").await?;
+        if round % 2 == 1 {
+            join("draining").await?;
+        } else {
+            self.record_edit(member, None, lease.release(&granted).await)?;
+        }
+        Ok(())
+    }
+
+    /// Records a call that has just returned, and passes its result on.
+    fn record_edit<T>(
+        &self,
+        member: &str,
+        meta: Option<String>,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        let outcome = match &result {
+            Ok(_) => EditOutcome::Done,
+            Err(Error::NotApplied(_) | Error::Rejected(_)) => EditOutcome::NotApplied,
+            Err(_) => EditOutcome::Unknown,
+        };
+        self.record(ApplicationEvent::Edited { member: member.to_owned(), meta, outcome });
+        result
+    }
+
+    /// Reads the group at the home, and records its members. Returns false if the read has failed.
+    async fn read_back(&self) -> bool {
+        let Ok(listing) = self.reader.all_members(self.group.as_str()).await else { return false };
+        let members = listing
+            .iter()
+            .map(|entry| (entry.holder_text().to_owned(), entry.meta.as_str().to_owned()))
+            .collect();
+        self.record(ApplicationEvent::ReadBack { members });
+        true
+    }
+
+    fn record(&self, event: ApplicationEvent) {
+        self.run.record(Noticed { home: self.home, event });
+    }
+}
