@@ -39,6 +39,19 @@ async fn cp_with_broken_fencing_tokens_is_detected() {
     assert_detects(long, "stale-owners-fenced").await;
 }
 
+#[test]
+#[ignore = "long: a whole comparison"]
+fn cp_that_applies_abandoned_attempts_is_detected() {
+    // A pause shows nothing if it begins in the middle of an editor's round, so there are several.
+    let out = temporary();
+    let args = "--systems cp-ignores-epochs --faults pause --seconds-per-system 30 --seed 1";
+    let (code, _, printed) = compare_in_child(out.path(), &Vec::from_iter(args.split(' ')));
+
+    assert_eq!(code, Some(1), "{printed}");
+    assert!(printed.contains("A write that is done stays done"), "{printed}");
+    assert!(printed.contains("The run was not linearizable."), "{printed}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn caspaxos_whose_acceptors_forget_free_names_is_detected() {
