@@ -100,6 +100,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             _ => {}
         }
     }
+
+    // The reason is reported only if there was no case.
+    result.untested_reason = Some("no editor read its group after a write".to_owned());
     result
 }
 

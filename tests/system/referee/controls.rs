@@ -42,7 +42,7 @@ async fn cp_with_broken_fencing_tokens_is_detected() {
 #[test]
 #[ignore = "long: a whole comparison"]
 fn cp_that_applies_abandoned_attempts_is_detected() {
-    // A pause shows nothing if it begins in the middle of an editor's round, so there are several.
+    // A pause shows nothing if the editor's call ends as unknown, so the run has several pauses.
     let out = temporary();
     let args = "--systems cp-ignores-epochs --faults pause --seconds-per-system 30 --seed 1";
     let (code, _, printed) = compare_in_child(out.path(), &Vec::from_iter(args.split(' ')));

@@ -2,13 +2,13 @@
 //! effect after their call has returned.
 //!
 //! One *editor* runs beside each server, its *home*, and is the only writer of its group. In each
-//! round, it joins as a member, changes the member's metadata or leaves, and reads the group. It
+//! round, it joins as a member, and changes its metadata or leaves. Between rounds, it reads. It
 //! makes one call at a time, and records each call once, however many attempts the library made.
 //!
 //! Everything else serves to provoke a late attempt, and to keep its effect visible:
 //!
 //! - An editor writes only while its client uses its home, so that each server has a writer.
-//! - It rests for most of the time, so that a fault usually meets the join that begins a round. The
+//! - A round begins as soon as a fault has begun, so that its join is sent into that fault. The
 //!   call that follows is the one that a late attempt of the join would undo.
 //! - After a failover or a failure, it never writes that member again. It waits until its home
 //!   responds, and continues as a new member, with a new client and a new lease.
@@ -19,15 +19,18 @@ use std::time::Duration;
 
 use quorate_api::NodeId;
 use quorate_client::{Client, ClientBuilder, ClientEvent, Error, Lease};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::applications::Applications;
 use crate::shared::noticed::{
     ApplicationEvent, ApplicationHost, EditOutcome, Noticed, edited_group,
 };
 
-/// The rest before each round.
-const ROUND_PAUSE: Duration = Duration::from_millis(400);
+/// The time between two rounds, unless a fault begins. It is long, because a fault that begins in
+/// the middle of a round rarely causes a late attempt.
+const ROUND_PAUSE: Duration = Duration::from_secs(5);
+/// The pause between two reads, and after a failure.
+const READ_PAUSE: Duration = Duration::from_millis(250);
 /// The timeout of a write. The first attempt gets half of it, which is shorter than a pause of a
 /// server. The other half has to outlast an election, because an unknown outcome proves nothing.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -65,9 +68,11 @@ impl Editor {
         let editing = async {
             for number in 1_u64.. {
                 while !self.read_back().await {
-                    sleep(ROUND_PAUSE).await;
+                    sleep(READ_PAUSE).await;
                 }
-                let _ = self.edit(&format!("member-{number}")).await;
+                if self.edit(number).await.is_err() {
+                    sleep(READ_PAUSE).await;
+                }
             }
         };
         let _ = timeout_at(end, editing).await;
@@ -75,7 +80,10 @@ impl Editor {
 
     /// Edits a member until the client fails over, or a call fails. The lease is then dropped but
     /// not revoked, so the member stays as it is.
-    async fn edit(&self, member: &str) -> Result<(), Error> {
+    async fn edit(&self, number: u64) -> Result<(), Error> {
+        let member = format!("member-{number}");
+        let mut faults = self.run.faults();
+
         let has_moved = Arc::new(AtomicBool::new(false));
         let flag = has_moved.clone();
         let builder = self.writers.clone().on_event(move |event| {
@@ -84,19 +92,27 @@ impl Editor {
             }
         });
         let client = builder.build().expect("the URLs are valid");
+        let lease = client.single_lease(TTL).await?;
 
-        // A failure must not make the editor create leases in a tight loop.
-        let (lease, ()) = tokio::join!(client.single_lease(TTL), sleep(ROUND_PAUSE));
-        let lease = lease?;
-
-        let mut round = 0;
+        // Editors and members begin with different rounds, so that each fault meets both kinds.
+        let mut round = self.home + number;
         while !has_moved.load(Ordering::Relaxed) {
+            // A read that waits for a paused home is cancelled, so that it cannot delay the round.
+            tokio::select! {
+                _ = timeout(ROUND_PAUSE, faults.changed()) => {}
+                () = self.keep_reading() => {}
+            }
+            self.write_twice(&lease, &member, round).await?;
             round += 1;
-            self.write_twice(&lease, member, round).await?;
-            self.read_back().await;
-            sleep(ROUND_PAUSE).await;
         }
         Ok(())
+    }
+
+    async fn keep_reading(&self) {
+        loop {
+            self.read_back().await;
+            sleep(READ_PAUSE).await;
+        }
     }
 
     /// Joins the group. Then changes the member's metadata in an odd round, or else leaves.
