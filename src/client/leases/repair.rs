@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Condition, Entry, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token,
+    Condition, DeleteOutcome, Entry, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection,
+    Token,
 };
 use tokio::time::{sleep, timeout};
 
@@ -132,12 +133,27 @@ impl LeaseRenewer {
                 self.client.mode() == Mode::Cp && self.has_later_twin(holder, &self.id()).await?;
             if !belongs_to_twin {
                 match self.delete_grant(holder, token).await {
-                    Ok(_) | Err(Error::Rejected(_)) => {}
+                    Ok(DeleteOutcome::Before) => self.find_unseen_grant(holder).await?,
+                    Ok(DeleteOutcome::Now) | Err(Error::Rejected(_)) => {}
                     Err(error) => return Err(error),
                 }
             }
             self.bindings().forget_stray(holder, token);
         }
+    }
+
+    /// `cp`: records a released entry's grant as a stray, if the lease has one whose fencing token
+    /// the client never saw. A repair leaves such a grant if its response is lost.
+    async fn find_unseen_grant(&self, holder: &Holder) -> Result<(), Error> {
+        let may_have_grant = self.client.mode() == Mode::Cp && self.bindings().is_unwanted(holder);
+        if may_have_grant
+            && let Some(shown) = self.look_up(holder).await?
+            && shown.holder == *holder
+            && shown.lease == Some(self.id())
+        {
+            self.bindings().add_stray(shown.holder, shown.token);
+        }
+        Ok(())
     }
 
     /// Lists the lease's entries, writes outdated metadata again, and deletes the grants of
