@@ -176,7 +176,9 @@ impl Guarantees {
                 let before = std::mem::replace(&mut home.listed, instances);
                 self.check_services_kept(id, &before)?;
             }
-            ApplicationEvent::Stopped => {}
+            ApplicationEvent::Edited { .. }
+            | ApplicationEvent::ReadBack { .. }
+            | ApplicationEvent::Stopped => {}
         }
         Ok(())
     }

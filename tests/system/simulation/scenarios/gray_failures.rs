@@ -233,11 +233,11 @@ fn h10_requests_succeed_while_each_server_needs_more_than_half_of_the_timeout() 
         assert_eq!(new_client().whereis("job").await.unwrap(), None);
 
         let lease = new_client().lease(Duration::from_secs(10)).await.unwrap();
-        lease.join("web", "first", Meta::empty()).await.unwrap();
+        let first = lease.join("web", "first", Meta::empty()).await.unwrap();
 
-        // A write without a lease is not hedged, but its failure gives the next one more time.
+        // A delete is not hedged, but its failure gives the next one more time.
         let client = new_client();
-        assert!(client.join("web", "second").send().await.is_err());
-        client.join("web", "second").send().await.unwrap();
+        assert!(client.leave("web", "first", first.entry.token).await.is_err());
+        client.leave("web", "first", first.entry.token).await.unwrap();
     });
 }

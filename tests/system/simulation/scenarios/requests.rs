@@ -69,10 +69,11 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
 fn a_client_of_a_partitioned_cluster_finds_the_majority() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        nodes.isolate(1);
         let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
-        // A join is idempotent, so it is retried even after an unknown outcome at the first server.
-        client.join("workers", "w1").send().await.unwrap();
+        let lease = client.lease(Duration::from_secs(60)).await.unwrap();
+        nodes.isolate(1);
+        // A leased join is retried even after an unknown outcome at the first server.
+        lease.join("workers", "w1", "{}").await.unwrap();
         let first = nodes.client_of(&[nodes.url(1)], Mode::Cp);
         let rejected = first.join("workers", "w2").send().await.unwrap_err();
         assert!(matches!(rejected, Error::NotApplied(_) | Error::Unknown(_)), "{rejected}");

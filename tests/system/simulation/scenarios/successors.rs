@@ -109,7 +109,7 @@ fn c18_a_fit_leader_does_not_resign_to_a_voter_that_reaches_more_but_cannot_catc
 
 #[test]
 fn c18_a_voter_that_lacks_over_a_thousand_entries_or_eight_megabytes_has_not_caught_up() {
-    for (rounds, entries, names, meta_len) in [(21, 50, 1, 1), (18, 1, 32, 16_000)] {
+    for (rounds, entries, names, meta_len) in [(21, 50, 2, 1), (18, 1, 32, 16_000)] {
         simulated(async |simulation, test| {
             let nodes = Nodes::new(&simulation, &test, 3).await;
             let [leader, lagging, _] = by_preference(&nodes).await;

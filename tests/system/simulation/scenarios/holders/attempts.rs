@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Filter, Mode};
+use quorate_api::{Action, ApToken, Filter, Mode, Token};
 use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_resolver::Host;
 use test_kit::text;
@@ -16,9 +16,14 @@ use super::{LONG_TTL, SECOND, with_one_node};
 use crate::machines::NameServers;
 use crate::scenarios::simulated;
 
-/// Sends a write that is idempotent, but is not hedged.
+/// Sends a write that may be retried, but is not hedged. A rejection counts as its result.
 async fn write(client: &Client) -> Result<(), Error> {
-    client.join("web", "a").send().await.map(drop)
+    let token = match client.mode() {
+        Mode::Cp => Token::Cp(1),
+        Mode::Ap => Token::Ap(ApToken { hlc: 1, node: 1, run: 1, number: 1 }),
+    };
+    let action = Action::Leave { group: text("web"), member: text("a"), token: Some(token) };
+    client.execute(&action).await.map(drop)
 }
 
 /// Starts a watch, and waits until it has its state.
@@ -99,14 +104,15 @@ fn h8_after_one_dead_connection_the_other_idle_ones_are_not_tried() {
 #[test]
 fn h9_after_a_rejection_each_other_server_is_probed_briefly_and_asked_once() {
     with_one_node(async |nodes, test| {
-        for (method, last) in [("PUT", Forward), ("PUT", Reject), ("GET", Forward), ("GET", Reject)]
+        for (method, last) in
+            [("DELETE", Forward), ("DELETE", Reject), ("GET", Forward), ("GET", Reject)]
         {
             let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 3);
             let client = client.with_timeout(30 * SECOND);
             network.set_rule(move |request| [Reject, Ignore, last][request.server as usize - 1]);
 
             let is_rejected = match method {
-                "PUT" => matches!(write(&client).await, Err(Error::NotApplied(_))),
+                "DELETE" => matches!(write(&client).await, Err(Error::NotApplied(_))),
                 _ => matches!(open_watch(&client).await, Err(WatchError::Rejected(_))),
             };
             assert_eq!(is_rejected, last == Reject, "{method}");
@@ -140,8 +146,7 @@ fn h10_a_slow_response_counts_only_if_a_late_duplicate_would_be_harmless() {
             ("keep-alive", "POST", true),
             ("lease of the server", "POST", true),
             ("lease of the client", "POST", true),
-            ("lease of the application", "POST", false),
-            ("join", "PUT", false),
+            ("delete", "DELETE", false),
         ] {
             let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 2);
             network.set_rule(|request| if request.server == 1 { Delay(1_500) } else { Ignore });
@@ -151,12 +156,65 @@ fn h10_a_slow_response_counts_only_if_a_late_duplicate_would_be_harmless() {
                 "keep-alive" => client.keep_alive(&lease, &[]).await.is_ok(),
                 "lease of the server" => client.create_lease(None, LONG_TTL).await.is_ok(),
                 "lease of the client" => client.lease(LONG_TTL).await.is_ok(),
-                "join" => write(&client).await.is_ok(),
-                _ => client.create_lease(Some(&text("chosen")), LONG_TTL).await.is_ok(),
+                _ => write(&client).await.is_ok(),
             };
             assert_eq!(has_succeeded, is_hedged, "{kind}");
             network.assert_begins_with(&[(0, 1, method), (1_000, 2, method)]);
         }
+    });
+}
+
+#[test]
+fn c6_a_write_whose_late_attempt_could_do_harm_is_sent_once_with_the_whole_timeout() {
+    with_one_node(async |nodes, test| {
+        for mode in Mode::ALL {
+            let direct = nodes.client_of(&[nodes.url(1)], mode);
+            let foreign = direct.create_lease(None, LONG_TTL).await.unwrap().lease;
+            let join = |lease| Action::Join {
+                group: text("web"),
+                member: text("a"),
+                meta: text("{}"),
+                lease,
+            };
+            let chosen = Some(text("chosen"));
+            for action in [
+                join(None),
+                join(Some(foreign.clone())),
+                Action::CreateLease { lease: chosen, ttl_ms: 5_000, credential: None },
+                Action::RevokeLease { lease: foreign.clone(), by: None },
+            ] {
+                let (network, client) = Interceptor::start(nodes, test, mode, 2);
+                client.whereis("job").await.unwrap();
+                network.set_rule(|_| Delay(1_500));
+                client.execute(&action).await.unwrap();
+
+                network.disturb(Ignore, |request| request.server == 1);
+                let result = client.execute(&action).await;
+                assert!(matches!(result, Err(Error::Unknown(_))), "{action:?}: {result:?}");
+                let requests = network.take_requests();
+                assert!(requests.iter().all(|it| it.server == 1), "{action:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn c6_a_resumed_lease_adopts_the_epoch_of_the_earlier_process() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 2);
+        let earlier = client.membership_lease(LONG_TTL).await.unwrap();
+        network.disturb(Ignore, |request| request.server == 1);
+        earlier.join("web", "a", "{}").await.unwrap();
+
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 2);
+        let id = earlier.id();
+        drop(earlier);
+        let resumed = client.resume_membership_lease(&id, LONG_TTL).await.unwrap();
+        network.take_requests();
+
+        // The first attempt is rejected, and the second goes to the same server.
+        resumed.join("web", "b", "{}").await.unwrap();
+        assert_eq!(Vec::from_iter(network.take_requests().iter().map(|it| it.server)), [1, 1]);
     });
 }
 
@@ -231,11 +289,11 @@ fn h10_after_a_timeout_the_other_servers_are_probed_in_order_and_for_a_limited_t
 
             let half = timeout_ms / 2;
             network.assert_begins_with(&[
-                (0, 1, "PUT"),
+                (0, 1, "DELETE"),
                 (half, 2, PROBE),
                 (half + 50, 3, PROBE),
                 (half + 100, 4, PROBE),
-                (half + waited_ms, next, "PUT"),
+                (half + waited_ms, next, "DELETE"),
             ]);
         }
     });
@@ -247,9 +305,9 @@ fn h10_every_other_failing_request_spends_a_sixth_of_its_time_on_first_probes() 
         let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 3);
         network.set_rule(|_| Ignore);
         for expected in [
-            &[(0, 1, "PUT")][..],
-            &[(0, 2, PROBE), (50, 3, PROBE), (500, 2, "PUT")],
-            &[(0, 3, "PUT")],
+            &[(0, 1, "DELETE")][..],
+            &[(0, 2, PROBE), (50, 3, PROBE), (500, 2, "DELETE")],
+            &[(0, 3, "DELETE")],
         ] {
             write(&client.with_timeout(3 * SECOND)).await.unwrap_err();
             network.assert_begins_with(expected);
