@@ -165,7 +165,7 @@ fn h10_a_slow_response_counts_only_if_a_late_duplicate_would_be_harmless() {
 }
 
 #[test]
-fn c6_a_write_whose_late_attempt_could_do_harm_is_sent_once_with_the_whole_timeout() {
+fn c6_a_write_that_a_late_attempt_could_undo_is_sent_once_with_the_whole_timeout() {
     with_one_node(async |nodes, test| {
         for mode in Mode::ALL {
             let direct = nodes.client_of(&[nodes.url(1)], mode);
