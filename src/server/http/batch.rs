@@ -136,6 +136,11 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         );
         return Err(RequestError::malformed(reason));
     }
+    if request.read_epoch(&[])?.is_some() {
+        return Err(RequestError::malformed(
+            "no epoch protects the deletion of a prefix: leave Quorate-Epoch out, and send it once",
+        ));
+    }
     request.caller().check_write_prefix(&deletion.prefix)?;
 
     request.begin_bulk_command(options.deadline).await?;
