@@ -383,7 +383,7 @@ fn explain_with(error: &Error, no_majority_advice: &str) -> Failure {
         _ => return Failure { message: error.to_string(), exit },
     };
     let advice = match error {
-        Error::Unknown(_) => Some("check whether it was applied before you retry"),
+        Error::Unknown(_) => Some("read the entry before you retry: it may also change later"),
         _ => advice(causes.first(), no_majority_advice),
     };
 
