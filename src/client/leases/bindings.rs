@@ -404,13 +404,14 @@ impl Bindings {
         let mut outdated = Vec::new();
         for entry in listed {
             match self.action_if_held(&entry.holder) {
-                // The metadata is right, so adopt the server's revision to make the digests agree.
                 Some(Action::Register { meta, .. } | Action::Join { meta, .. })
                     if meta == entry.meta =>
                 {
-                    if !self.is_second_grant(entry) {
-                        self.set_status(&entry.holder, EntryStatus::Held, Some(entry));
+                    if self.is_second_grant(entry) {
+                        continue;
                     }
+                    // The metadata is right, so adopt the revision to make the digests agree.
+                    self.set_status(&entry.holder, EntryStatus::Held, Some(entry));
                 }
                 // A join has no condition, so it could bring back a member that must not rejoin.
                 Some(Action::Join { .. }) if !self.members_rejoin => {}
