@@ -27,6 +27,8 @@ const BLOCK_LEN_MAX: usize = 4 * 1024;
 const CHILDREN_MAX: usize = 8;
 /// The size of a row's header, which holds the lengths of the key and the value.
 const HEADER_LEN: usize = 8;
+/// The number of rows between two keys that the search of a block compares at first.
+const STRIDE: usize = 8;
 
 /// A key and its value.
 type Row<'a> = (&'a [u8], &'a [u8]);
@@ -313,7 +315,13 @@ struct Position<'a> {
 impl<'a> Position<'a> {
     /// Searches a block from its start. Rows differ in length, which rules out a binary search.
     fn find(block: &'a [u8], key: &[u8]) -> Self {
+        // Comparing a key costs more than passing over its row, so approach it in strides.
         let mut rows = RowIter(block);
+        let mut ahead = rows.clone();
+        while ahead.nth(STRIDE - 1).is_some_and(|(row_key, _)| row_key < key) {
+            rows = ahead.clone();
+        }
+
         loop {
             let rest = rows.0;
             let before = &block[..block.len() - rest.len()];
