@@ -298,6 +298,8 @@ impl Run {
                 .split_inclusive('\n')
                 // The pages show the output of a release build.
                 .filter(|line| !line.contains(" WARN quorate::debug_build: "))
+                // They also show a machine that has the address of the example.
+                .filter(|line| !line.contains(": this machine does not have the address 10.0.0."))
                 .filter(is_shown)
                 .take(stream.printed.output.lines().count())
                 .collect::<String>();
