@@ -12,7 +12,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_client::Mode;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::{Value, json};
 use test_support::until;
 
@@ -216,7 +216,12 @@ pub fn later_write_stays(run: &mut Run, writes: Writes, fault: Fault) {
     let marker = run.file.with_extension("fault");
     let signal = |signal| {
         if let Some(at) = fault.paused {
-            kill_process(Pid::from_raw(run.nodes.pid(at) as i32).unwrap(), signal).unwrap();
+            let pid = Pid::from_raw(run.nodes.pid(at) as i32).unwrap();
+            kill_process(pid, signal).unwrap();
+            // The server's threads may still answer requests until all of them have stopped.
+            if signal == Signal::STOP {
+                waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
+            }
         }
     };
     let end_fault = || {
