@@ -9,7 +9,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_client::{Client, Group, Mode};
+use quorate_client::{Client, Group};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -36,7 +36,7 @@ async fn find(client: Client) -> Result<Vec<String>, Failure> {
 async fn main() -> Result<(), Failure> {
     let endpoints = std::env::var("QUORATE_ENDPOINTS");
     let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
-    let client = Client::builder().endpoints(endpoints.split(',')).mode(Mode::Ap).build()?;
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
     match std::env::args().nth(1) {
         Some(address) => serve(client, address).await,
         None => {

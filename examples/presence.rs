@@ -8,7 +8,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use quorate_client::{Client, Entry, Group, Mode};
+use quorate_client::{Client, Entry, Group};
 use tokio::signal::unix::{SignalKind, signal};
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Failure> {
     let me = std::env::args().nth(1).ok_or("usage: cargo run --example presence -- NAME")?;
     let endpoints = std::env::var("QUORATE_ENDPOINTS");
     let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
-    let client = Client::builder().endpoints(endpoints.split(',')).mode(Mode::Ap).build()?;
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
     be_there(client, me, |here| {
         println!("here: {}", here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(", "));
     })

@@ -14,7 +14,7 @@ import store
 @contextlib.asynccontextmanager
 async def lifespan(app):
     endpoints = os.environ.get("QUORATE_ENDPOINTS", "http://127.0.0.1:7401")
-    async with quorate.Client(endpoints, mode="ap") as app.state.registry:
+    async with quorate.Client(endpoints) as app.state.registry:
         yield
 
 

@@ -1,13 +1,14 @@
 //! Checks the source against the project's rules: imports ([`layers`]), comments and sizes
 //! ([`style`]), line width and bindings ([`layout`]), that CI runs every test ([`gate`]), that the
-//! README's commands share one build ([`builds`]), and that the protocol leads into the code
-//! ([`protocol`]).
+//! README's commands share one build ([`builds`]), that samples use the default mode ([`modes`]),
+//! and that the protocol leads into the code ([`protocol`]).
 
 mod builds;
 mod gate;
 mod gossip;
 mod layers;
 mod layout;
+mod modes;
 mod protocol;
 mod style;
 

@@ -143,7 +143,7 @@ class Discovery:
     def test_dig_finds_a_program_under_quorate_run_as_documented(self):
         while self.services:
             self.services.pop().leave()
-        changes = {8000: self.box.port(), "--mode ap": f"--mode {self.mode}"}
+        changes = {8000: self.box.port(), "quorate run": f"quorate run --mode {self.mode}"}
         command = doc_block("sh", "quorate run", changes).replace("\\\n", "")
         self.box.start(*shlex.split(command), env={"QUORATE_ENDPOINTS": self.cluster.urls[0]})
         alone = ("NOERROR", ["10.0.0.5"])

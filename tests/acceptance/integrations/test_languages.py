@@ -60,7 +60,7 @@ class Examples:
 
 class WithQuorate(Examples, ProgramTest):
     def setUp(self):
-        flags = ["--service-mode", "ap", "--advertise", "127.0.0.1"]
+        flags = ["--advertise", "127.0.0.1"]
         self.agent = Agent(self.box, "cp", Cluster(self.box).urls, flags)
 
 

@@ -245,7 +245,7 @@ class Package(unittest.TestCase):
         self.db1.shell(token)
         for machine in self.machines:
             machine.shell(install)
-        self.db1.quorate("join web 10.0.0.9:80 --mode ap")
+        self.db1.quorate("join web 10.0.0.9:80")
         self.addCleanup(self.db1.shell, "systemctl disable --now quorate-agent")
         self.db1.shell(start)
         request = r"GET /v1/catalog/service/web HTTP/1.0\r\nHost: localhost\r\n\r\n"

@@ -101,7 +101,7 @@ fn a_service_that_stops_does_not_remove_its_successor() {
     let Some(terminals) = Terminals::new("docs/guides/recipes.md", "groups/web/members/") else {
         return;
     };
-    let member = "/v1/ap/groups/web/members/10.0.0.5:8080";
+    let member = "/v1/cp/groups/web/members/10.0.0.5:8080";
     let first = terminals.paste("a", "paused");
     let second = terminals.paste("b", "paused");
 
