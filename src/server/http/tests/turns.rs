@@ -173,6 +173,20 @@ async fn m6_each_request_waits_in_the_class_of_its_work() {
 }
 
 #[tokio::test]
+async fn m6_a_backlog_ages_only_while_the_server_gets_the_cpu() {
+    let server = server().await;
+    let mut connection = BusyConnection::with_turn(&server).await;
+    connection.add_backlog(("greedy", WorkClass::Request, 16));
+    let turns = &connection.from.turns;
+    let age = Duration::from_millis(5);
+    sleep(age).await;
+
+    assert!(!turns.is_congested_for(WorkClass::Request, age));
+    connection.scheduler.use_cpu_time(age);
+    assert!(turns.is_congested_for(WorkClass::Request, age));
+}
+
+#[tokio::test]
 async fn m6_a_request_is_rejected_on_arrival_only_behind_an_old_backlog_of_its_tenant_and_class() {
     let server = server().await;
 
@@ -206,6 +220,7 @@ async fn m6_a_request_is_rejected_on_arrival_only_behind_an_old_backlog_of_its_t
         for (backlog, ..) in cases {
             let mut connection = BusyConnection::with_turn(&server).await;
             connection.add_backlog(backlog);
+            connection.scheduler.use_cpu_time(Duration::from_secs(60));
             connections.push(connection);
         }
         sleep(Duration::from_millis(age_min_ms)).await;

@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
@@ -84,19 +85,28 @@ struct SchedulerState {
     running_turns: usize,
     /// The number that makes the next [`Seniority`] unique.
     next_sequence: u64,
+    /// The CPU time that the process had used when this round began.
+    cpu_time: Duration,
 }
 
 /// An element of the queue: whom to wake for the turn, and since when it has waited.
 struct TurnWaiter {
     wakers: Vec<Waker>,
     since: Instant,
+    /// The value of [`SchedulerState::cpu_time`] at that time.
+    since_cpu_time: Duration,
 }
 
 impl CpuScheduler {
     /// Creates a scheduler for the current runtime. A task has to call [`Self::run_rounds`].
     pub fn new(waits: Arc<Histogram>) -> Arc<Self> {
         let workers = Handle::current().metrics().num_workers();
-        let state = SchedulerState { queue: FairQueue::new(), running_turns: 0, next_sequence: 0 };
+        let state = SchedulerState {
+            queue: FairQueue::new(),
+            running_turns: 0,
+            next_sequence: 0,
+            cpu_time: Duration::ZERO,
+        };
         Arc::new(Self {
             budget_ns: ROUND_BUDGET.as_nanos() as u64 * workers as u64,
             turns_max: TURNS_PER_WORKER * workers,
@@ -125,7 +135,9 @@ impl CpuScheduler {
             }
 
             // The new round has its whole budget, so waiters can get turns again.
+            let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
             let mut state = self.state();
+            state.cpu_time = cpu_time.try_into().unwrap_or_default();
             self.spent_ns.store(0, Relaxed);
             state.queue.forget_idle();
             self.grant_turns(&mut state);
@@ -139,6 +151,12 @@ impl CpuScheduler {
         self.spent_ns.store(0, Relaxed);
         self.grant_turns(&mut self.state());
         self.spend(Duration::from_secs(1));
+    }
+
+    /// Pretends that the process has used this much more CPU time.
+    #[cfg(test)]
+    pub fn use_cpu_time(&self, time: Duration) {
+        self.state().cpu_time += time;
     }
 
     /// Returns whether a connection has to queue for its turn.
@@ -166,12 +184,15 @@ impl CpuScheduler {
 
     /// Returns for how long a flow has had a backlog: the wait of the waiter at position
     /// [`BACKLOG_LEN_MIN`], or zero if the flow has fewer waiters.
+    ///
+    /// The wait counts only as far as the process has worked meanwhile. If other processes take the
+    /// CPU away, even a few cheap requests wait long, and rejecting them would save nothing.
     pub(super) fn backlog_age(&self, flow: &Flow) -> Duration {
         let state = self.state();
-        match state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1) {
-            Some(waiter) => waiter.since.elapsed(),
-            None => Duration::ZERO,
-        }
+        let Some(waiter) = state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1) else {
+            return Duration::ZERO;
+        };
+        waiter.since.elapsed().min(state.cpu_time.saturating_sub(waiter.since_cpu_time))
     }
 
     /// Queues for a turn, at which `wakers` are woken. Within the flow, the earliest `first_wait`
@@ -182,9 +203,10 @@ impl CpuScheduler {
         first_wait: Instant,
         wakers: Vec<Waker>,
     ) -> TurnTicket {
-        let waiter = TurnWaiter { wakers, since: Instant::now() };
+        let since = Instant::now();
 
         let mut state = self.state();
+        let waiter = TurnWaiter { wakers, since, since_cpu_time: state.cpu_time };
         let seniority = Seniority { first_wait, sequence: state.next_sequence };
         state.next_sequence += 1;
         state.queue.push(&flow, seniority, waiter);
