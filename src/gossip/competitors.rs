@@ -62,7 +62,7 @@ impl Competitors {
         let Holder::Owner(name, owner) = &grant.holder else { return };
         let Some(waiting) = self.by_name.get_mut(name) else { return };
 
-        // Grants to the same owner never conflict (protocol A7).
+        // A grant to the same owner may be the client's own (protocol A7).
         for registration in waiting.values_mut().filter(|registration| registration.owner != *owner)
         {
             registration.lost_to = Some(grant.clone());

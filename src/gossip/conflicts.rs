@@ -1,5 +1,5 @@
 //! Resolves conflicts between the owners of a name, and expires the records of those conflicts
-//! (protocol A4, A5, A6).
+//! (protocol A4 to A7).
 //!
 //! A *grant* assigns a name to an owner. During a partition, node 1 may grant a name to Alice while
 //! node 2 grants it to Bob. Afterwards, every node has both grants and ranks them in the same way,
@@ -13,20 +13,25 @@
 //!    arrive, withdrawing Bob's grant would leave the name without an owner.
 //! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
 //!
+//! A *twin* is a grant with the winner's owner and another lease. It may belong to a second process,
+//! or to the winner's own process after a failover. It loses only once the winner's lease has been
+//! kept alive again, because a client that has failed over abandons its previous lease.
+//!
 //! [`ConflictResolver`] withdraws the grants, and retries on later ticks if it cannot act yet.
 //! [`ConflictView`] decides the two questions for it. [`RecordRetention`], at the end of the file,
 //! forgets old conflict records.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use quorate_api::{ApToken, Holder, Name, Owner, UnixMillis};
 
 use crate::clock::Now;
-use crate::contacts::{Liveness, PeerContacts};
+use crate::contacts::Liveness;
 use crate::crdt::losses::LossRecords;
 use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
 use crate::crdt::version_vector::{Incarnation, OpId};
+use crate::leases::{LeaseHandler, LeaseView};
 use crate::replica::Replica;
 
 /// The time for which a record is kept after it was acknowledged.
@@ -48,18 +53,20 @@ pub struct ConflictResolver {
     pub(super) undecided: BTreeSet<Name>,
     /// The last name examined, after which the next batch starts.
     last_retried: Option<Name>,
+    /// The time at which each undecided name was first seen with a twin.
+    twins_since_ms: BTreeMap<Name, u64>,
 }
 
 impl ConflictResolver {
     /// Resolves one batch of the names that have several owners and whose grants have changed.
-    pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
-        let names = replica.map.grants.take_contested(NAMES_PER_BATCH_MAX);
-        self.resolve(names, replica, contacts, now);
+    pub fn resolve_changed(&mut self, node: LeaseHandler) {
+        let names = node.replica.map.grants.take_contested(NAMES_PER_BATCH_MAX);
+        self.resolve(names, node);
     }
 
     /// Retries a batch of undecided names. A change in a peer's liveness can make a conflict
     /// decidable even though the name has not changed.
-    pub fn retry_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+    pub fn retry_some(&mut self, node: LeaseHandler) {
         let start = self.last_retried.as_ref().map_or(Unbounded, Excluded);
         let names = self
             .undecided
@@ -75,25 +82,25 @@ impl ConflictResolver {
         for name in &names {
             self.undecided.remove(name);
         }
-        self.resolve(names, replica, contacts, now);
+        self.resolve(names, node);
     }
 
     /// Withdraws the losers for which this node is responsible, and remembers the names that have
     /// further losers.
-    fn resolve(
-        &mut self,
-        names: Vec<Name>,
-        replica: &mut Replica,
-        contacts: &PeerContacts,
-        now: Now,
-    ) {
+    fn resolve(&mut self, names: Vec<Name>, node: LeaseHandler) {
         for name in names {
-            let decision = ConflictView { replica, contacts }.decide(&name, now);
+            let twins_since_ms = self.twins_since_ms.remove(&name).unwrap_or(node.now.ms);
+            let decision =
+                ConflictView { node: node.view() }.decide(&name, twins_since_ms, node.now);
+
+            if decision.awaits_keep_alive {
+                self.twins_since_ms.insert(name.clone(), twins_since_ms);
+            }
             if !decision.is_resolved {
                 self.undecided.insert(name);
             }
             for defeat in decision.defeats {
-                withdraw(defeat, replica, now);
+                withdraw(defeat, node.replica, node.now);
             }
         }
     }
@@ -117,36 +124,37 @@ struct Decision {
     defeats: Vec<Defeat>,
     /// True if no loser is left after those withdrawals.
     is_resolved: bool,
+    /// True if a twin is left, because the winner's lease has not been kept alive here yet.
+    awaits_keep_alive: bool,
 }
 
 impl Decision {
-    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_resolved: true };
-    const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false };
+    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_resolved: true, awaits_keep_alive: false };
+    const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false, awaits_keep_alive: false };
 }
 
 /// A read-only view of what decides a conflict: this node's state, and the peers that it can reach.
 struct ConflictView<'a> {
-    replica: &'a Replica,
-    contacts: &'a PeerContacts,
+    node: LeaseView<'a>,
 }
 
 impl ConflictView<'_> {
     /// Picks the losers of a name. The best-ranked active grant is never one of them.
-    fn decide(&self, name: &Name, now: Now) -> Decision {
-        let grants = &self.replica.map.grants;
+    fn decide(&self, name: &Name, twins_since_ms: u64, now: Now) -> Decision {
+        let grants = &self.node.replica.map.grants;
         let Some(competitors) = grants.names().get(name) else { return Decision::NO_CONFLICT };
         let Some(best) = competitors.shown(&grants.visibility) else {
             return Decision::NO_CONFLICT;
         };
         let winner = &best.grant;
 
-        // Grants to the same owner never conflict (protocol A7). A grant whose lease is not live is
-        // inactive, and cannot lose.
+        // A grant whose lease is not live is inactive, and cannot lose.
         let losers = competitors
             .all()
             .iter()
             .map(|competitor| &competitor.grant)
-            .filter(|grant| grant.holder != winner.holder && grants.visibility.is_active(grant))
+            .filter(|grant| grant.holder != winner.holder || is_twin(grant, winner))
+            .filter(|grant| grants.visibility.is_active(grant))
             .collect::<Vec<_>>();
         if losers.is_empty() {
             return Decision::NO_CONFLICT;
@@ -157,9 +165,18 @@ impl ConflictView<'_> {
             return Decision::POSTPONED;
         }
 
+        // Only the node that receives the winner's keep-alives knows that it has a live holder, so
+        // that node withdraws the twins (protocol A7).
+        let kept_alive_ms = winner.lease.as_ref().and_then(|lease| self.node.kept_alive_ms(lease));
+        let has_live_holder = kept_alive_ms > Some(twins_since_ms);
+        let awaits_keep_alive =
+            !has_live_holder && losers.iter().any(|loser| is_twin(loser, winner));
+
         let defeats = losers
             .iter()
-            .filter(|loser| self.is_mine_to_withdraw(loser))
+            .filter(|loser| {
+                if is_twin(loser, winner) { has_live_holder } else { self.is_mine_to_withdraw(loser) }
+            })
             .map(|loser| Defeat {
                 name: name.clone(),
                 loser: owner_and_token(loser),
@@ -172,14 +189,14 @@ impl ConflictView<'_> {
         // Keep the name if other nodes must withdraw some of the losers. If such a node goes down
         // first, its job may pass to this one.
         let is_resolved = defeats.len() == losers.len();
-        Decision { defeats, is_resolved }
+        Decision { defeats, is_resolved, awaits_keep_alive }
     }
 
     /// Returns whether the winner may already have been deleted, so that resolution has to wait
     /// (protocol A5).
     fn may_have_ended(&self, winner: &Grant) -> bool {
         // The operations that this node is still fetching may include the winner's removal.
-        if self.contacts.is_catching_up() {
+        if self.node.contacts.is_catching_up() {
             return true;
         }
 
@@ -197,14 +214,14 @@ impl ConflictView<'_> {
     /// losing grant, and all nodes keep only the earliest record for an id (protocol A6).
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
         let home = loser.id.incarnation.node;
-        let me = self.replica.incarnation;
-        if self.contacts.liveness(home) != Liveness::Down {
+        let me = self.node.replica.incarnation;
+        if self.node.contacts.liveness(home) != Liveness::Down {
             return home == me.node;
         }
 
         let alive_with_timer = self.alive_with_timer(loser);
         if alive_with_timer.is_empty() {
-            return self.contacts.is_lowest_in_reach();
+            return self.node.contacts.is_lowest_in_reach();
         }
         alive_with_timer.contains(&me)
     }
@@ -212,12 +229,18 @@ impl ConflictView<'_> {
     /// Returns the processes that are alive and run a timer for the grant's lease, which a process
     /// does after it has received a keep-alive.
     fn alive_with_timer(&self, grant: &Grant) -> Vec<Incarnation> {
-        let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of_lease(lease));
+        let timers = grant.lease.iter().flat_map(|lease| self.node.replica.map.timers.of_lease(lease));
         timers
             .map(|timer| timer.id.incarnation)
-            .filter(|incarnation| self.contacts.liveness_of(*incarnation) == Liveness::Alive)
+            .filter(|incarnation| self.node.contacts.liveness_of(*incarnation) == Liveness::Alive)
             .collect()
     }
+}
+
+/// Returns whether a grant has the winner's owner, and each of the two has a lease of its own.
+fn is_twin(grant: &Grant, winner: &Grant) -> bool {
+    let are_leased = grant.lease.is_some() && winner.lease.is_some();
+    grant.holder == winner.holder && are_leased && grant.lease != winner.lease
 }
 
 /// Returns the owner and the fencing token by which a conflict record names a grant.

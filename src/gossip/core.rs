@@ -178,7 +178,8 @@ impl Core {
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
-            self.conflicts.resolve_changed(&mut self.replica, &self.contacts, now);
+            let (conflicts, node) = self.conflict_resolver(now);
+            conflicts.resolve_changed(node);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
 
@@ -239,7 +240,8 @@ impl Core {
         // Each of these tasks does a limited amount of work, and continues in a later tick.
         self.end_leases(now);
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
-        self.conflicts.retry_some(&mut self.replica, &self.contacts, now);
+        let (conflicts, node) = self.conflict_resolver(now);
+        conflicts.retry_some(node);
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
 
@@ -305,6 +307,12 @@ impl Core {
             is_unfinished: &mut self.is_unfinished,
             now,
         }
+    }
+
+    /// Borrows the resolver, and the parts of the core on which it acts.
+    fn conflict_resolver(&mut self, now: Now) -> (&mut ConflictResolver, LeaseHandler<'_>) {
+        let Self { conflicts, replica, contacts, own_deadlines, .. } = self;
+        (conflicts, LeaseHandler { replica, contacts, own: own_deadlines, now })
     }
 
     fn push_sender(&mut self, now: Now) -> PushSender<'_> {

@@ -194,6 +194,11 @@ impl LeaseView<'_> {
         None
     }
 
+    /// Returns when this process last started or extended its timer for a lease.
+    pub fn kept_alive_ms(&self, lease: &LeaseId) -> Option<u64> {
+        Some(self.own_timer(lease)?.deadline_ms.saturating_sub(self.terms(lease)?.ttl_ms))
+    }
+
     /// Returns how much of their TTL the timers of another process have lost: the time for which
     /// that process has been silent, less [`SILENCE_EXTRA_MS`].
     fn elapsed_ttl_ms(&self, incarnation: Incarnation, now: Now) -> u64 {

@@ -113,10 +113,13 @@ impl GrantSlot {
             .collect()
     }
 
-    /// Returns whether the slot has grants of different holders, whether they are active or not.
+    /// Returns whether the slot has grants of different holders or leases, whether they are active
+    /// or not.
     pub(super) fn is_contested(&self) -> bool {
         let Some((first, others)) = self.grants.split_first() else { return false };
-        others.iter().any(|current| current.grant.holder != first.grant.holder)
+        others.iter().any(|current| {
+            current.grant.holder != first.grant.holder || current.grant.lease != first.grant.lease
+        })
     }
 }
 
@@ -124,8 +127,8 @@ impl GrantSlot {
 pub struct ShownEntry<'a> {
     /// The best-ranked active grant.
     pub best: &'a CurrentGrant,
-    /// All grants that make up the entry, including `best`. Grants of the same holder do not
-    /// conflict with each other (protocol A7).
+    /// All grants that make up the entry, including `best`. Grants of the same holder are listed
+    /// together (protocol A7).
     pub siblings: Vec<&'a CurrentGrant>,
     /// True if the grants have hidden leases, so that a client has to ask for hidden entries.
     pub hidden: bool,

@@ -105,7 +105,7 @@ pub struct GrantTable {
     pub change_log: ChangeLog,
     /// Incremented by each operation or merge, and whenever a lease changes its state.
     pub changes: u64,
-    /// The changed names that are *contested*: they have grants of several owners.
+    /// The changed names that are *contested*: they have grants of several owners or leases.
     changed_contested: BTreeSet<Name>,
     /// Covers every grant of a name that this incarnation has removed (protocol A16).
     pub removed_names: VersionVector,

@@ -234,7 +234,31 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
 }
 
 #[test]
-fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
+fn a7_of_two_live_holders_with_one_owner_one_loses() {
+    let mut cluster = healthy_cluster(2);
+    let leases = [1, 2].map(|node| (node, cluster.lease(node, 60_000)));
+    cluster.run(100);
+
+    cluster.partition(&[&[1], &[2]]);
+    let mut tokens = Vec::new();
+    for (node, lease) in &leases {
+        tokens.push(granted(cluster.register_with(*node, "x", "same", lease)).token);
+        cluster.run(2_000);
+    }
+    cluster.heal();
+
+    let mut losers = Vec::new();
+    for _ in 0..5 {
+        cluster.run(1_000);
+        let records = leases.iter().flat_map(|(node, lease)| lost(&mut cluster, *node, lease, &[]));
+        losers = Vec::from_iter(records.map(|record| record.loser.token));
+    }
+    assert_eq!(losers, [tokens[1]]);
+    assert_eq!(cluster.owners("x"), vec![Some("same".to_owned()); 2]);
+}
+
+#[test]
+fn a7_the_same_owner_keeps_both_grants_while_the_better_lease_is_not_kept_alive() {
     let mut cluster = healthy_cluster(2);
     let left = cluster.lease(1, 60_000);
     let right = cluster.lease(2, 2_000);
@@ -246,6 +270,8 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     cluster.run(800);
     cluster.heal();
     cluster.run(1_000);
+    assert!(lost(&mut cluster, 2, &right, &[]).is_empty());
+    cluster.run(500);
     assert!(cluster.losers(1).is_empty());
 
     // Each entry depends on its own lease. When one lease expires, the other entry stays.

@@ -55,8 +55,7 @@ class Leader(Lease):
 class Election(LeaseBlock[Leader]):
     """A candidate for a name, for use in one `with` or `async with` block at a time.
 
-    Waiting candidates do not form a queue. Give each candidate a different owner: in `ap`, two
-    candidates with the same owner can both keep the name after a partition.
+    Waiting candidates do not form a queue.
     """
 
     def __init__(

@@ -1,14 +1,14 @@
 //! Candidates in all languages compete for one name, while holders and servers fail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rand::seq::IndexedRandom;
 use rustix::process::Signal;
 
-use super::programs::{CARELESS, Program, TTL, USUAL, variable};
+use super::programs::{CARELESS, Program, Settings, TTL, USUAL, variable};
 use super::run::{Run, SERVER_FAULTS, SLACK};
-use super::work::served;
+use super::work::{Work, served};
 
 /// The time between SIGTERM and SIGKILL after a forced release, according to docs/reference/cli.md.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,6 +59,34 @@ pub fn careless(run: &mut Run, fault: HolderFault) {
     wait_for_leader(run, 0);
     run.launch(Program::Cli, USUAL);
     disturb_holder(run, |_| fault);
+}
+
+/// `ap`: two candidates with one owner lead on the two sides of a partition, which then heals.
+pub fn one_owner(run: &mut Run) {
+    let columns = run.columns.clone();
+    run.nodes.wait_all_sure();
+    run.nodes.isolate(0);
+    for (number, program) in columns.iter().enumerate() {
+        let settings = Settings { name: program.name(), ..USUAL };
+        for server in [0, 1] {
+            run.launch_as(number, *program, settings, &[run.nodes.http_port(server)]);
+        }
+    }
+
+    // Each leader has its own fencing token, and writes 50 lines a second.
+    let all_have = |leaders: usize, work: &[Work]| {
+        (0..columns.len()).all(|number| {
+            let latest = work.iter().rev().filter(|work| work.worker == number).take(100);
+            BTreeSet::from_iter(latest.map(|work| &work.value)).len() == leaders
+        })
+    };
+    run.wait_for("both lead", |work| all_have(2, &work));
+    run.nodes.heal(0);
+    run.wait_for("one has stopped", |work| all_have(1, &work));
+
+    let from = run.offset();
+    run.pass(2 * TTL);
+    assert!(all_have(1, &run.work_since(from)), "one keeps leading");
 }
 
 /// Waits until a program writes a fencing token greater than `above`. Returns that fencing token

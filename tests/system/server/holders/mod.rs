@@ -111,6 +111,8 @@ fn holders_work_again_after_outages() {
 
     let names = Row::new(Owner, "300 names, regions restart", LIBRARIES, outages::restore_names);
     rows.push(names.in_mode(Ap).on(Alone));
+    let twins = Row::new(Election, "one owner, two sides", LIBRARIES_AND_CLI, elections::one_owner);
+    rows.push(twins.in_mode(Ap).on(SharedCluster));
     driver::run(rows);
 }
 

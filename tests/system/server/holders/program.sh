@@ -44,7 +44,7 @@ write_twice() {
 case "$HOLDERS_PROGRAM $HOLDERS_ROLE" in
 "cli Election")
     # The work runs as an orphan in its own session, and ignores SIGTERM.
-    exec "$quorate" lock "$name" --ttl "$ttl" -- sh -c '
+    exec "$quorate" lock "$name" --owner "$HOLDERS_WORKER" --ttl "$ttl" -- sh -c '
         trap "" TERM
         (setsid sh -c "while $STEP; do sleep 0.02; done" &)
         sleep 100000' ;;

@@ -95,16 +95,21 @@ impl Run {
         // Workers that share a name begin at different servers.
         let earlier = self.workers.iter().filter(|worker| worker.settings.name == settings.name);
         servers.rotate_left(earlier.count() % self.servers());
-        let network = Network::to(&servers);
+        self.launch_as(number, program, settings, &servers);
+        number
+    }
+
+    /// Starts a worker that uses this number as its owner, and knows only these HTTP ports.
+    pub fn launch_as(&mut self, number: usize, program: Program, settings: Settings, servers: &[u16]) {
+        let network = Network::to(servers);
         // The simulated network would be the bottleneck of a large group.
         let is_direct = matches!(self.role, Role::Crowd | Role::Reader);
-        let ports = if is_direct { &servers } else { &network.ports };
+        let ports = if is_direct { servers } else { &network.ports };
 
         let mut command =
             program.command(self.mode, self.role, &number.to_string(), settings, ports);
         command.env("HOLDERS_FILE", &self.file);
         self.workers.push(Worker::start(program, settings, network, command));
-        number
     }
 
     /// Starts a worker for each column, which uses the name of its column and the first server.

@@ -1,5 +1,5 @@
 //! The right node removes a losing grant, as soon as the winner is certain and no sooner, and each
-//! loser has one record (protocol A4 to A6).
+//! loser has one record (protocol A4 to A7).
 
 use std::collections::BTreeMap;
 
@@ -92,11 +92,13 @@ fn is_contested(at: &Context, key: &GrantKey) -> bool {
     grants.iter().any(|held| held.grant.holder != grants[0].grant.holder)
 }
 
-/// Returns a grant that this node has to remove now.
+/// Returns a grant of another owner that this node has to remove now.
 fn due_loser(at: &Context, key: &GrantKey) -> Option<OpId> {
     let winner = &Listed::visible(at.table, key)?.best.grant;
     let mut grants = at.table.grants_of(key).iter().map(|held| &held.grant);
-    grants.find(|loser| obstacle(at, winner, loser).is_none()).map(|loser| loser.id)
+    let is_due =
+        |loser: &Grant| loser.holder != winner.holder && obstacle(at, winner, loser).is_none();
+    grants.find(|loser| is_due(loser)).map(|loser| loser.id)
 }
 
 fn check_defeat(at: &Context, removed: &[OpId], defeat: &Defeat) -> Result<()> {
@@ -134,14 +136,18 @@ fn obstacle(at: &Context, winner: &Grant, loser: &Grant) -> Option<&'static str>
         Vec::from_iter(owners.filter(|owner| at.node.is_alive(*owner)))
     };
     let home = loser.id.incarnation.node;
+    let has_same_owner = loser.holder == winner.holder;
+    let have_own_leases =
+        loser.lease.is_some() && winner.lease.is_some() && loser.lease != winner.lease;
     let is_own_task = match &live_timer_nodes(loser)[..] {
+        _ if has_same_owner => live_timer_nodes(winner).contains(&at.node.me),
         _ if at.node.reaches(home) => home == at.node.me.node,
         [] => at.node.is_lowest(),
         owners => owners.contains(&at.node.me),
     };
 
-    if loser.holder == winner.holder {
-        Some("both have the same owner (protocol A7)")
+    if has_same_owner && !have_own_leases {
+        Some("both have the same owner, and not two leases (protocol A7)")
     } else if !is_active(at.table, loser) {
         Some("the loser is inactive (protocol A6)")
     } else if !at.node.is_serving {
