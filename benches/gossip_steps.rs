@@ -58,7 +58,7 @@ impl Pair {
     /// `ttl_ms`.
     fn filled(ttl_ms: u64) -> Self {
         let mut pair = Pair {
-            nodes: [1, 2].map(|node| core(node, Now { ms: 0, wall_ms: 0 })),
+            nodes: [1, 2].map(|node| core(node, Now::from_ms(0, 0))),
             sent: VecDeque::new(),
             unfinished: BTreeSet::new(),
             is_linked: false,
@@ -80,7 +80,7 @@ impl Pair {
     }
 
     fn now(&self) -> Now {
-        Now { ms: self.now_ms, wall_ms: self.now_ms }
+        Now::from_ms(self.now_ms, self.now_ms)
     }
 
     fn step<T>(&mut self, node: NodeId, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {

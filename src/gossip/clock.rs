@@ -5,16 +5,16 @@
 //! alone cannot do that, because they differ between nodes and can jump back. A hybrid clock
 //! follows the wall clock where it can, but stays above the timestamps that it has issued or seen.
 //!
-//! A timestamp is the milliseconds since the Unix epoch, shifted left by 16 bits, plus a counter.
-//! The counter carries into the milliseconds, so it never runs out. For example:
+//! A timestamp is the time since the Unix epoch, in *ticks* of 1/65,536 ms. A client can write at
+//! two nodes within one millisecond, so whole milliseconds could not order its writes. For example:
 //!
-//! | wall clock | event | timestamp (milliseconds, counter) |
+//! | wall clock | event | timestamp (milliseconds, ticks) |
 //! |---|---|---|
 //! | 1000 | issue a timestamp | (1000, 0) |
 //! | 1000 | issue another one | (1000, 1) |
 //! | 1000 | see the timestamp of a peer whose clock is ahead | (5000, 0) |
 //! | 1000 | issue a timestamp | (5000, 1) |
-//! | 1200 | issue a timestamp 200 ms later | (5200, 0) |
+//! | 1200.5 | issue a timestamp 200.5 ms later | (5200, 32768) |
 
 /// The current time, which the runtime passes to the core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,65 +23,68 @@ pub struct Now {
     pub ms: u64,
     /// Wall-clock time since the Unix epoch.
     pub wall_ms: u64,
+    /// The microseconds that have passed since `ms` began.
+    pub extra_us: u16,
+    /// The microseconds that have passed since `wall_ms` began.
+    pub wall_extra_us: u16,
 }
 
-/// Number of low bits used for the logical counter.
-const COUNTER_BITS: u32 = 16;
+impl Now {
+    /// Returns the time of clocks that count whole milliseconds.
+    pub fn from_ms(ms: u64, wall_ms: u64) -> Self {
+        Self { ms, wall_ms, extra_us: 0, wall_extra_us: 0 }
+    }
+}
+
+/// Number of low bits for the ticks within a millisecond.
+const TICK_BITS: u32 = 16;
 /// Maximum accepted timestamp, in about the year 4199.
 pub const TIME_MAX: u64 = 1 << 62;
-/// The amount by which two millisecond clocks can differ through rounding alone.
-const ROUNDING_MS: u64 = 2;
 
 /// The hybrid logical clock of one node. Each timestamp is greater than all that the node has
 /// issued, and all that it has seen up to the accepted maximum.
 ///
-/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If only
-/// its counter advanced, a later grant on an idle node would look older than an earlier grant on a
+/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If it only
+/// counted, a later grant on an idle node would look older than an earlier grant on a
 /// busy node.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     /// The highest timestamp so far. It never decreases, even if the wall clock does.
     last: u64,
-    /// The monotonic time at which `last` was set.
-    last_set_ms: u64,
+    /// The most by which a timestamp of a peer or of the wall clock has been ahead of the monotonic
+    /// time, in ticks.
+    offset: Option<i64>,
 }
 
 impl HybridClock {
-    /// Returns a clock that starts above this timestamp.
+    /// Returns a clock that starts above this timestamp, at the monotonic time 0.
     pub fn above(stamp: u64) -> Self {
-        Self { last: stamp.min(TIME_MAX), last_set_ms: 0 }
+        let last = stamp.min(TIME_MAX);
+        Self { last, offset: Some(last as i64) }
     }
 
     /// Issues the next timestamp.
     pub fn stamp(&mut self, now: Now) -> u64 {
         let next = self.last.saturating_add(1);
-        self.advance_to(next.max(Self::time_of(now.wall_ms)), now)
+        self.observe(ticks(now.wall_ms, now.wall_extra_us), now);
+        self.last = self.last.max(next);
+        self.last
     }
 
     /// Observes a timestamp that another node has issued. The timestamp is capped, so that a faulty
     /// peer cannot push this clock to the end of its range.
     pub fn observe(&mut self, stamp: u64, now: Now) {
-        self.advance_to(self.last.max(stamp.min(TIME_MAX)), now);
-    }
+        let monotonic = ticks(now.ms, now.extra_us);
+        let offset = stamp.min(TIME_MAX) as i64 - monotonic as i64;
+        let offset = self.offset.map_or(offset, |former| former.max(offset));
 
-    /// Advances the clock to at least `stamp`, and returns its new value.
-    fn advance_to(&mut self, stamp: u64, now: Now) -> u64 {
-        debug_assert!(stamp >= self.last, "the clock goes back from {} to {stamp}", self.last);
-
-        // Add the real time that has passed to the last timestamp. If the result is ahead of the
-        // wall clock, it takes the wall clock's place.
-        let elapsed_ms = now.ms.saturating_sub(self.last_set_ms);
-        let projected_ms = (self.last >> COUNTER_BITS) + elapsed_ms;
-        let is_ahead = projected_ms > now.wall_ms.saturating_add(ROUNDING_MS);
-
-        self.last = if is_ahead { stamp.max(projected_ms << COUNTER_BITS) } else { stamp };
-        self.last_set_ms = now.ms;
-        self.last
+        self.offset = Some(offset);
+        self.last = self.last.max(monotonic.saturating_add_signed(offset));
     }
 
     /// Returns the first timestamp of a millisecond since the Unix epoch.
     pub fn time_of(ms: u64) -> u64 {
-        ms.min(TIME_MAX >> COUNTER_BITS) << COUNTER_BITS
+        ms.min(TIME_MAX >> TICK_BITS) << TICK_BITS
     }
 
     /// Returns the latest timestamp that this clock has issued or seen.
@@ -90,12 +93,16 @@ impl HybridClock {
     }
 }
 
+fn ticks(ms: u64, extra_us: u16) -> u64 {
+    HybridClock::time_of(ms) + (u64::from(extra_us) << TICK_BITS) / 1_000
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn at(ms: u64, wall_ms: u64) -> Now {
-        Now { ms, wall_ms }
+        Now::from_ms(ms, wall_ms)
     }
 
     #[test]
@@ -109,17 +116,35 @@ mod tests {
             last = next;
         }
         // 65,536 stamps carry into the wall part.
-        assert_eq!(last >> COUNTER_BITS, (first >> COUNTER_BITS) + 3);
-        assert_eq!(hlc.stamp(at(0, 2_000_000)) >> COUNTER_BITS, 2_000_000);
+        assert_eq!(last >> TICK_BITS, (first >> TICK_BITS) + 3);
+        assert_eq!(hlc.stamp(at(0, 2_000_000)) >> TICK_BITS, 2_000_000);
     }
 
     #[test]
     fn a_time_is_above_every_time_seen() {
         let mut hlc = HybridClock::default();
-        hlc.observe(77 << COUNTER_BITS, at(9, 3));
-        assert_eq!(hlc.stamp(at(9, 3)), (77 << COUNTER_BITS) + 1);
+        hlc.observe(77 << TICK_BITS, at(9, 3));
+        assert_eq!(hlc.stamp(at(9, 3)), (77 << TICK_BITS) + 1);
         hlc.observe(u64::MAX, at(9, 3));
         assert_eq!(hlc.stamp(at(9, 3)), TIME_MAX + 1);
+    }
+
+    #[test]
+    fn two_clocks_order_writes_within_one_millisecond() {
+        // The second node's wall clock is behind, and it has heard of the first node's clock.
+        for behind_us in [0, 300, 5_000_000] {
+            let now = |us: u64, behind_us: u64| {
+                let wall_us = 9_000_000 + us - behind_us;
+                let [extra_us, wall_extra_us] = [us, wall_us].map(|us| (us % 1_000) as u16);
+                Now { ms: us / 1_000, wall_ms: wall_us / 1_000, extra_us, wall_extra_us }
+            };
+            let (mut first, mut second) = (HybridClock::default(), HybridClock::default());
+            second.observe(first.stamp(now(0, 0)), now(50, behind_us));
+
+            for us in (1_000..20_000).step_by(270) {
+                assert!(first.stamp(now(us, 0)) < second.stamp(now(us + 100, behind_us)), "{us}");
+            }
+        }
     }
 
     #[test]
@@ -128,11 +153,11 @@ mod tests {
         let mut hlc = HybridClock::default();
         hlc.stamp(at(0, 2 * day_ms));
         // The clock advances by an hour per hour, whether it is idle or issues many timestamps.
-        assert_eq!(hlc.stamp(at(3_600_000, day_ms)) >> COUNTER_BITS, 2 * day_ms + 3_600_000);
+        assert_eq!(hlc.stamp(at(3_600_000, day_ms)) >> TICK_BITS, 2 * day_ms + 3_600_000);
         for n in 0..100_000 {
             hlc.stamp(at(3_600_000 + 36 * n, day_ms));
         }
-        assert_eq!(hlc.stamp(at(7_200_000, day_ms)) >> COUNTER_BITS, 2 * day_ms + 7_200_000);
-        assert_eq!(hlc.stamp(at(7_200_000, 3 * day_ms)) >> COUNTER_BITS, 3 * day_ms);
+        assert_eq!(hlc.stamp(at(7_200_000, day_ms)) >> TICK_BITS, 2 * day_ms + 7_200_000);
+        assert_eq!(hlc.stamp(at(7_200_000, 3 * day_ms)) >> TICK_BITS, 3 * day_ms);
     }
 }

@@ -519,24 +519,40 @@ fn rejection_naming(grant: Arc<Grant>, condition: &Condition) -> Rejection {
     }
 }
 
-/// Returns whether a command is a delete that would find nothing here. Its target may still be on
-/// the way from a peer, so the caller catches up first (protocol A17).
-pub fn finds_nothing(leases: LeaseView, action: &Action) -> bool {
-    let key = match action {
-        Action::Unregister { name, token: None } => GrantKey::Name(name.clone()),
-        Action::Leave { group, member, token: None } => {
-            GrantKey::Member(group.clone(), member.clone())
-        }
-        Action::RevokeLease { lease, .. } => return !leases.is_decided(lease),
-        // A delete with a fencing token also removes a grant that arrives later.
-        Action::Unregister { .. }
-        | Action::Leave { .. }
-        | Action::Register { .. }
-        | Action::Join { .. }
-        | Action::CreateLease { .. } => return false,
+/// Returns whether a command would change nothing here: a delete finds nothing, or a write finds its
+/// own values. An earlier write may still be on the way from a peer, so the caller catches up first
+/// (protocol A17).
+pub fn changes_nothing(leases: LeaseView, action: &Action) -> bool {
+    let grants = &leases.replica.map.grants;
+    let member_slot = |group, member| grants.groups().get(group)?.slots.get(member);
+    let shown = |slot| ShownEntry::of(slot, &grants.visibility);
+    let has_values = |shown: ShownEntry, lease: &Option<LeaseId>, meta: &Meta| {
+        shown.newest().grant.lease == *lease && shown.newest().meta() == meta
     };
 
-    leases.replica.map.grants.shown_entry(&key).is_none()
+    match action {
+        Action::Register { condition: Condition::Takeover | Condition::Absent, .. }
+        | Action::CreateLease { .. } => false,
+        Action::Register { name, owner, meta, lease, .. } => {
+            grants.names().get(name).and_then(shown).is_some_and(|shown| {
+                matches!(&shown.best.grant.holder, Holder::Owner(_, current) if current == owner)
+                    && has_values(shown, lease, meta)
+            })
+        }
+        Action::Join { group, member, meta, lease } => member_slot(group, member)
+            .and_then(shown)
+            .is_some_and(|shown| has_values(shown, lease, meta)),
+
+        Action::Unregister { name, token: None } => {
+            grants.names().get(name).and_then(shown).is_none()
+        }
+        Action::Leave { group, member, token: None } => {
+            member_slot(group, member).and_then(shown).is_none()
+        }
+        Action::RevokeLease { lease, .. } => !leases.is_decided(lease),
+        // A delete with a fencing token also removes a grant that arrives later.
+        Action::Unregister { .. } | Action::Leave { .. } => false,
+    }
 }
 
 /// Returns another owner whose grant of the name has a hidden lease, unless the new grant replaces

@@ -380,10 +380,10 @@ impl Core {
         inquiry.unwatch(&mut self.replica.competitors);
     }
 
-    /// Returns whether a command is a delete that would find nothing here. Its target may still be
-    /// on the way from a peer, so catch up before executing it (protocol A17).
-    pub fn finds_nothing(&self, action: &Action) -> bool {
-        commands::finds_nothing(self.lease_view(), action)
+    /// Returns whether a command would change nothing here. An earlier write may still be on the
+    /// way from a peer, so catch up before executing the command (protocol A17).
+    pub fn changes_nothing(&self, action: &Action) -> bool {
+        commands::changes_nothing(self.lease_view(), action)
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.

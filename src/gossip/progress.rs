@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_catch_up_lasts_while_its_rounds_get_shorter() {
-        let now = Now { ms: 0, wall_ms: 0 };
+        let now = Now::from_ms(0, 0);
         let mut progress = PushProgress::default();
         progress.on_pushed(now);
         progress.update(0..100, false, 0, now);
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn m7_a_peer_has_to_catch_up_after_a_silence_of_a_round_trip_plus_600_ms() {
-        let at = |ms| Now { ms, wall_ms: 0 };
+        let at = |ms| Now::from_ms(ms, 0);
         for (silence_ms, counts_again) in [(739, true), (740, false)] {
             let mut progress = PushProgress::default();
             progress.on_pushed(at(0));

@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_round_does_not_wait_for_operations_that_a_peer_has_lost() {
-        let now = Now { ms: 0, wall_ms: 0 };
+        let now = Now::from_ms(0, 0);
         let me = Incarnation { node: 1, bits: 1 };
         let own = VersionVector::default();
         let ahead = VersionVector::from_iter([(Incarnation { node: 2, bits: 1 }, 1)]);

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     fn at(ms: u64) -> Now {
-        Now { ms, wall_ms: 0 }
+        Now::from_ms(ms, 0)
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub use crate::agent::{consul, definitions, dns};
 
 /// Delivers gossip to a node that owns a name, and lets time pass. `NEXT` separates the messages.
 pub fn gossip(mut bytes: &[u8]) {
-    let at = |ms| Now { ms, wall_ms: ms };
+    let at = |ms| Now::from_ms(ms, ms);
     // The golden messages, which are the first inputs, come from node 1.
     let config = CoreConfig::new(Incarnation { node: 2, bits: 400 }, vec![1, 3]);
     let mut core = Core::new(config, HybridClock::default(), at(0));

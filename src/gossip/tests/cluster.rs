@@ -202,10 +202,8 @@ impl TestCluster {
     /// Returns the time as a node's current process sees it.
     pub fn now(&self, node: NodeId) -> Now {
         let skew = self.skew_ms.get(&node).copied().unwrap_or(0);
-        Now {
-            ms: self.now_ms - self.began_ms[&node],
-            wall_ms: (EPOCH_MS + self.now_ms).saturating_add_signed(skew),
-        }
+        let wall_ms = (EPOCH_MS + self.now_ms).saturating_add_signed(skew);
+        Now::from_ms(self.now_ms - self.began_ms[&node], wall_ms)
     }
 
     /// Starts a node as a new process without state.

@@ -156,7 +156,7 @@ fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_
     {
         let me = Incarnation { node: 1, bits: 1 };
         let mut contacts =
-            PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now { ms: 0, wall_ms: 0 });
+            PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now::from_ms(0, 0));
         contacts.peers.get_mut(&2).unwrap().window.on_pong(round_trip_ms);
 
         for timeout_ms in timeouts_ms {

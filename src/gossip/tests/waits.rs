@@ -79,7 +79,7 @@ fn a17_a_delete_has_to_catch_up_exactly_if_it_would_be_rejected_for_lack_of_its_
             (Action::Leave { group: text("g"), member: text("m"), token: None }, true),
             (Action::RevokeLease { lease, by: None }, true),
         ] {
-            let finds_nothing = cluster.nodes[&2].finds_nothing(&delete);
+            let finds_nothing = cluster.nodes[&2].changes_nothing(&delete);
             assert_eq!(finds_nothing, needs_target && !has_arrived, "{delete:?}");
 
             let outcome = cluster.execute(2, delete);

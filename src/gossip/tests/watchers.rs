@@ -186,7 +186,7 @@ fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
 
 #[test]
 fn a10_a_core_makes_events_only_once_it_is_watched_but_every_change_moves_its_position() {
-    let now = Now { ms: 0, wall_ms: 1 };
+    let now = Now::from_ms(0, 1);
     let config = CoreConfig::new(Incarnation { node: 1, bits: 1 }, Vec::new());
     let mut core = Core::new(config, HybridClock::default(), now);
     for (name, is_watched) in [("unwatched", false), ("watched", true)] {

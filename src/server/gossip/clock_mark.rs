@@ -207,7 +207,7 @@ mod tests {
     use crate::env::system_disk::SystemDisk;
 
     fn at(ms: u64, wall_ms: u64) -> Now {
-        Now { ms, wall_ms }
+        Now::from_ms(ms, wall_ms)
     }
 
     #[test]

@@ -154,7 +154,7 @@ async fn start_node(
         bugs: config.bugs,
         ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };
-    let core = Core::new(core_config, clock, Now { ms: 0, wall_ms });
+    let core = Core::new(core_config, clock, Now::from_ms(0, wall_ms));
 
     let feed = Feed::of_events(config.watch_history, config.budget.history());
     let runtime = GossipRuntime::new(core, mark, config.env, feed, config.watch_progress);

@@ -7,7 +7,7 @@
 //! limited time in these cases, and then goes ahead even if no peer has responded:
 //!
 //! - It uses an unknown lease, which the client may just have created through another node.
-//! - It is a delete that finds nothing, because the entry may still be on its way (protocol A17).
+//! - It would change nothing, although an earlier write may still be on its way (protocol A17).
 //! - It registers a free name. The node asks the name's *arbiter*, a node chosen by hashing the
 //!   name, for a *reservation*, so that two nodes do not grant the name together (protocol A16).
 //!
@@ -112,7 +112,7 @@ impl Registry for GossipRegistry {
         self.clear_reused_lease(&action, options).await?;
 
         let actions = std::slice::from_ref(&action);
-        self.catch_up_before_deletes(actions, options.deadline).await;
+        self.catch_up_before_no_ops(actions, options.deadline).await;
 
         // A registration may have to ask the name's arbiter first (protocol A16). Any other command
         // takes a single step of the core.
@@ -139,7 +139,7 @@ impl Registry for GossipRegistry {
         actions: Vec<Action>,
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.catch_up_before_deletes(&actions, options.deadline).await;
+        self.catch_up_before_no_ops(&actions, options.deadline).await;
 
         // The whole batch is one step of the core, so no other request sees a part of it here.
         let (operations, timestamp, mut reply) =
@@ -366,19 +366,19 @@ impl GossipRegistry {
         }
     }
 
-    /// Catches up with the reachable peers if a delete would find nothing, because its entry may be
-    /// on the way (protocol A17).
-    async fn catch_up_before_deletes(&self, actions: &[Action], deadline: Instant) {
+    /// Catches up with the reachable peers if a command would change nothing, because an earlier
+    /// write may be on the way (protocol A17).
+    async fn catch_up_before_no_ops(&self, actions: &[Action], deadline: Instant) {
         let peers = {
             let core = self.runtime.read_core();
-            if !core.is_serving() || !actions.iter().any(|action| core.finds_nothing(action)) {
+            if !core.is_serving() || !actions.iter().any(|action| core.changes_nothing(action)) {
                 return;
             }
             core.contacts().peers_in_reach().len()
         };
 
         let until = Instant::now() + Duration::from_millis(self.wait_ms(deadline));
-        // Availability comes first, so the delete is executed even if a peer does not respond.
+        // Availability comes first, so the command is executed even if a peer is silent.
         let _ = Box::pin(self.catch_up(peers, until)).await;
     }
 

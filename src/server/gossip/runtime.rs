@@ -149,7 +149,16 @@ impl GossipRuntime {
 
     /// Returns the time as the core sees it: since this runtime's start, and on the wall clock.
     pub fn now(&self) -> Now {
-        Now { ms: self.env.clock.boot_ms() - self.started_ms, wall_ms: self.env.clock.wall_ms() }
+        // A pause between the two readings must not make the wall clock look ahead, because the
+        // hybrid clock would keep that lead.
+        let wall = self.env.clock.wall();
+        let boot = self.env.clock.boot();
+        Now {
+            ms: boot.as_millis() as u64 - self.started_ms,
+            wall_ms: wall.as_millis() as u64,
+            extra_us: (boot.subsec_micros() % 1_000) as u16,
+            wall_extra_us: (wall.subsec_micros() % 1_000) as u16,
+        }
     }
 
     /// Does one step of the core, and carries out its effects.

@@ -66,6 +66,7 @@ mod overload;
 #[cfg(target_os = "linux")]
 mod power;
 mod proxies;
+mod quick_updates;
 mod reconnect;
 mod released;
 mod renewal;

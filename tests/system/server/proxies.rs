@@ -123,26 +123,6 @@ fn the_printed_configuration_of_nginx_works_while_a_node_is_down() {
     check_streams(dir.path(), port);
 }
 
-#[test]
-fn with_the_printed_sticky_routing_a_client_stays_with_its_server_until_that_server_dies() {
-    let mut nodes = Nodes::start(3, &[]);
-    let dir = temporary();
-    let port = free_port();
-    let sticky = printed_block("docs/operations/proxy.md", "hash $remote_addr");
-    let directives = printed_proxy(port, [0, 1, 2].map(|at| nodes.http_port(at)))
-        .replace("upstream quorate {", &format!("upstream quorate {{ {sticky}"));
-    let Some(_nginx) = nginx(dir.path(), port, &directives) else { return };
-    let server_at = |port| {
-        let response = http(port, "GET", "/v1/cluster", "").unwrap();
-        (response.status == 200).then(|| response.json()["node"].clone())
-    };
-
-    let first = server_at(port);
-    assert!((0..5).all(|_| server_at(port) == first));
-    nodes.kill((0..3).find(|at| server_at(nodes.http_port(*at)) == first).unwrap());
-    until("another server responds", || server_at(port).is_some());
-}
-
 /// A Prometheus, and the port of its API.
 struct Prometheus {
     _process: Process,

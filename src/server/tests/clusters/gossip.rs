@@ -54,12 +54,12 @@ pub struct JumpingClock {
 }
 
 impl Clock for JumpingClock {
-    fn wall_ms(&self) -> u64 {
-        self.machine.wall_ms() + self.ahead_ms.load(Ordering::Relaxed)
+    fn wall(&self) -> Duration {
+        self.machine.wall() + Duration::from_millis(self.ahead_ms.load(Ordering::Relaxed))
     }
 
-    fn boot_ms(&self) -> u64 {
-        self.machine.boot_ms() + self.suspended_ms.load(Ordering::Relaxed)
+    fn boot(&self) -> Duration {
+        self.machine.boot() + Duration::from_millis(self.suspended_ms.load(Ordering::Relaxed))
     }
 }
 

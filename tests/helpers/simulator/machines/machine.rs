@@ -411,15 +411,15 @@ impl Machine {
 }
 
 impl Clock for Machine {
-    fn wall_ms(&self) -> u64 {
+    fn wall(&self) -> Duration {
         let boot_ms = self.boot_ms();
         let clock = lock(&self.0.clock);
-        (clock.true_ms + boot_ms - clock.boot_us / 1_000)
-            .saturating_add_signed(EPOCH_MS + clock.skew_ms)
+        let true_ms = clock.true_ms + boot_ms - clock.boot_us / 1_000;
+        Duration::from_millis(true_ms.saturating_add_signed(EPOCH_MS + clock.skew_ms))
     }
 
-    fn boot_ms(&self) -> u64 {
-        self.since_boot().as_millis() as u64
+    fn boot(&self) -> Duration {
+        Duration::from_millis(self.since_boot().as_millis() as u64)
     }
 }
 

@@ -1,0 +1,36 @@
+//! One client updates entries of `ap` through one server after the other, as behind a proxy.
+
+use quorate_client::{Client, Consistency, Meta, Mode};
+use test_support::nodes::Nodes;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a17_of_two_updates_through_different_servers_the_second_stays() {
+    let nodes = Nodes::start(3, &[]);
+    let clients = [0, 1, 2].map(|at| {
+        let url = format!("http://127.0.0.1:{}", nodes.http_port(at));
+        Client::builder().endpoints([url]).mode(Mode::Ap).build().unwrap()
+    });
+    let meta = |state: &str| format!(r#"{{"state":"{state}"}}"#).parse::<Meta>().unwrap();
+
+    // Each member begins as `up` on all servers. `None` is a leave.
+    let pairs = [(Some("draining"), "up"), (Some("draining"), "down"), (None, "up")];
+    for (group, (first, second)) in pairs.into_iter().enumerate() {
+        let group = format!("web-{group}");
+        for number in 0..334 {
+            let member = format!("member-{number}");
+            let [here, there] = [number, number + 1].map(|at| &clients[at % 3]);
+            here.with_acks(3).join(&group, &member).meta(meta("up")).send().await.unwrap();
+
+            match first {
+                Some(state) => drop(here.join(&group, &member).meta(meta(state)).send().await.unwrap()),
+                None => drop(here.leave(&group, &member, None).await.unwrap()),
+            }
+            there.join(&group, &member).meta(meta(second)).send().await.unwrap();
+        }
+
+        let reader = clients[0].with_consistency(Consistency::Quorum(3));
+        let members = reader.all_members(&group).await.unwrap();
+        let kept = members.items.iter().filter(|member| member.meta == meta(second)).count();
+        assert_eq!(kept, 334, "{first:?}, and then {second}");
+    }
+}
