@@ -266,18 +266,12 @@ fn print_next(next: Option<&str>) {
     }
 }
 
-/// Prints a note if the server cannot reach all its peers, or if a write has not yet reached as
-/// many servers as `--w` asked for.
+/// Prints a note if the server cannot reach all its peers.
 pub(super) fn print_provenance(provenance: &Provenance) {
     if let Some((reached, known)) = provenance.peers
         && reached < known
     {
         eprintln!("note: this server reaches {reached} of {known} peers");
-    }
-    if let Some((confirmed, requested)) = provenance.acks
-        && confirmed < requested
-    {
-        eprintln!("note: {confirmed} of {requested} servers have it so far");
     }
 }
 

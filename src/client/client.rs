@@ -261,7 +261,8 @@ impl Client {
         self.with_options(CallOptions { include_hidden: true, ..self.options.clone() })
     }
 
-    /// `ap`: makes each write wait until this many nodes have stored it.
+    /// `ap`: makes each write wait until this many nodes have stored it. If fewer do, the
+    /// write fails with [`Error::Unknown`].
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_acks(&self, nodes: usize) -> Self {
         self.with_options(CallOptions { acks: Some(nodes), ..self.options.clone() })

@@ -56,9 +56,9 @@ pub trait Registry: Send + Sync + 'static {
         true
     }
 
-    /// Returns how many nodes a quorum read can ask, including this one. Returns `None` if this
-    /// registry has no quorum reads, or does not know its members yet.
-    fn read_nodes_max(&self) -> Option<usize> {
+    /// Returns the highest `r` or `w` that can succeed. Returns `None` if this
+    /// registry has no such options, or does not know its members yet.
+    fn quorum_max(&self) -> Option<usize> {
         None
     }
 

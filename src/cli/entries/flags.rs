@@ -63,7 +63,8 @@ impl ConditionArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AcksArg {
-    /// ap only: wait until this many servers have stored the write
+    /// ap only: wait until this many servers have stored the write. If fewer do, the outcome is
+    /// unknown
     #[arg(long = "w", value_name = "SERVERS", value_parser = number::<usize>(1..=u64::MAX))]
     pub acks: Option<usize>,
 }

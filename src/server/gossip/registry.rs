@@ -16,7 +16,7 @@
 //! - The *clock mark*, an upper bound on this node's timestamps that is kept on disk, must cover
 //!   the command's timestamp. The clock then cannot go back across a restart.
 //! - With `w=3`, for example, two peers should confirm the operation. If only one does so in time,
-//!   the command still succeeds, and reports 2 of 3 copies (protocol A8).
+//!   the outcome is unknown (protocol A8).
 //!
 //! A query waits for peers only if it asks for a minimum revision or for a quorum.
 
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name,
+    Action, Consistency, DeleteOutcome, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name,
     Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use quorate_gossip::{Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector};
@@ -61,7 +61,7 @@ const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
 ///   that a restarted node does not present an empty registry (protocol A13).
 /// - The memory limit is checked under the same lock as the command is executed, so that two
 ///   commands cannot both take the last free bytes.
-/// - Once a command has been executed, the registry reports no failure for it.
+/// - Once a command has been executed, its only possible failure has an unknown outcome.
 pub struct GossipRegistry {
     pub runtime: Arc<GossipRuntime>,
     /// The node's memory limits, one of which applies to the map of entries.
@@ -128,9 +128,10 @@ impl Registry for GossipRegistry {
             })?,
         };
 
-        // The command has taken effect, so nothing below can fail it.
+        // The command has taken effect, so nothing below may report it as not applied.
         self.runtime.await_clock_mark(timestamp, options.deadline).await;
-        reply.provenance.acks = self.await_acks(operation, options).await;
+        let outcomes = std::slice::from_ref(&reply.value);
+        reply.provenance.acks = self.await_acks(operation, outcomes, options).await?;
         Ok(reply)
     }
 
@@ -157,7 +158,8 @@ impl Registry for GossipRegistry {
 
         // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
-        reply.provenance.acks = self.await_acks(operations.into_iter().flatten(), options).await;
+        let operations = operations.into_iter().flatten();
+        reply.provenance.acks = self.await_acks(operations, &reply.value, options).await?;
         Ok(reply)
     }
 
@@ -205,7 +207,7 @@ impl Registry for GossipRegistry {
         RevisionParts::of(revision) != RevisionParts::default()
     }
 
-    fn read_nodes_max(&self) -> Option<usize> {
+    fn quorum_max(&self) -> Option<usize> {
         let core = self.runtime.read_core();
         core.is_serving().then(|| core.contacts().cluster_size())
     }
@@ -446,24 +448,37 @@ impl GossipRegistry {
         Reply { value, revision: core.revision(), provenance: core.provenance(now) }
     }
 
-    /// Waits for as many copies of these operations as the client has requested. Returns the actual
-    /// and the requested number of copies, or `None` if this node's copy is all that was requested.
+    /// Waits for as many copies of these operations as the client has requested (protocol A8).
+    /// Returns the actual and the requested number of copies, or `None` if this node's copy is all
+    /// that was requested.
     async fn await_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
+        outcomes: &[Outcome],
         options: &CommandOptions,
-    ) -> Option<(usize, usize)> {
+    ) -> Result<Option<(usize, usize)>, CommandFailure> {
         if options.acks <= 1 {
-            return None;
+            return Ok(None);
         }
 
-        // Commands that have changed nothing leave nothing for peers to confirm.
-        let wanted: VersionVector = operations
+        let mut wanted: VersionVector = operations
             .into_iter()
             .map(|operation| (operation.incarnation, operation.number))
             .collect();
-        let copies = if wanted.is_empty() { 1 } else { self.await_copies(&wanted, options).await };
-        Some((copies, options.acks))
+        // The retry of a delete finds it done, by an operation that may have only this one copy.
+        if outcomes.contains(&Outcome::Ended(DeleteOutcome::Before)) {
+            wanted.merge(self.runtime.read_core().version());
+        }
+
+        // Rejected commands leave nothing for peers to confirm.
+        if wanted.is_empty() {
+            return Ok(Some((1, options.acks)));
+        }
+        let copies = self.await_copies(&wanted, options).await;
+        if copies < options.acks {
+            return Err(CommandFailure::Unknown(FailureReason::NoQuorum));
+        }
+        Ok(Some((copies, options.acks)))
     }
 
     /// Waits until `options.acks` nodes have the `wanted` operations, or all reachable nodes if
@@ -493,7 +508,6 @@ impl GossipRegistry {
             return copies;
         }
 
-        // Too few copies are not a failure. The response reports their number (protocol A8).
         let (copies, _) = self.runtime.read_core().contacts().holders(wanted);
         copies
     }

@@ -132,8 +132,8 @@ pub const MIN_REVISION: Param =
 const ACKS: Param = Param::query(
     "w",
     NODE_COUNT,
-    "`ap`: wait until this many servers have the write, 1 by default. `Quorate-Acks` reports how \
-     many have it.",
+    "`ap`: wait until this many servers have the write, 1 by default. If fewer confirm it, the \
+     outcome is unknown.",
 );
 
 pub const RESERVE: Param = Param::query(

@@ -70,6 +70,7 @@ impl HttpRequest {
         let options = params.write_options()?;
 
         self.check_write_permission()?;
+        self.check_quorum("w", options.acks)?;
         let body = self.read_body(options.deadline).await?;
 
         // All tenants share the leader's queues, so one tenant's excess has to wait here, where it
@@ -171,18 +172,25 @@ impl HttpRequest {
             self.check_revision(&MIN_REVISION, &position.revision)?;
         }
 
-        // A quorum read from more nodes than the cluster has would fail with `no_quorum`, which
-        // clients would retry in vain.
-        if let Consistency::Quorum(nodes) = options.consistency
-            && let Some(max) = self.service().read_nodes_max(self.caller(), self.mode)?
-            && nodes > max
-        {
-            return Err(RequestError::malformed(format!(
-                "r={nodes} is more than the cluster's size: use r={max} at most"
-            )));
+        if let Consistency::Quorum(nodes) = options.consistency {
+            self.check_quorum("r", nodes)?;
         }
 
         Ok((options, params))
+    }
+
+    /// Rejects a quorum of more nodes than the cluster has. It would fail with `no_quorum`, which
+    /// clients would retry in vain.
+    fn check_quorum(&self, param: &str, nodes: usize) -> Result<(), RequestError> {
+        if nodes > 1
+            && let Some(max) = self.service().quorum_max(self.caller(), self.mode)?
+            && nodes > max
+        {
+            return Err(RequestError::malformed(format!(
+                "{param}={nodes} is more than the cluster's size: use {param}={max} at most"
+            )));
+        }
+        Ok(())
     }
 
     /// Rejects a revision that the registry has never issued, such as one of the other mode.

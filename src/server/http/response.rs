@@ -18,7 +18,7 @@ use axum::http::header::{
 };
 use axum::http::{Method, Response, StatusCode, Uri};
 use quorate_api::{
-    Action, Code, Entry, FailureOutcome, FailureReason, Group, LeaseEpoch, NodeId, Outcome,
+    Action, Code, Entry, FailureOutcome, FailureReason, Group, LeaseEpoch, Mode, NodeId, Outcome,
     Problem, Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
     outcome_status, write,
 };
@@ -236,12 +236,15 @@ impl HttpRequest {
         // Some reasons add a field to the body.
         let mut leader = None;
         let mut applied = None;
-        let mut exceeded_limit = None;
+        let mut detail = None;
         match reason {
             FailureReason::NotLeader { leader: known } => leader = *known,
             FailureReason::Behind { applied: reached } => applied = Some(reached),
             FailureReason::Internal(message) => tracing::error!(what = message, "a request failed"),
-            FailureReason::Full => exceeded_limit = self.service().explain_full(self.mode),
+            FailureReason::Full => detail = self.service().explain_full(self.mode),
+            FailureReason::NoQuorum if self.mode == Mode::Ap && outcome.is_some() => {
+                detail = Some("this server has the write, but fewer than w servers do".into());
+            }
             FailureReason::NoLeader
             | FailureReason::NoQuorum
             | FailureReason::Starting
@@ -266,7 +269,7 @@ impl HttpRequest {
         let retry_is_safe = retry == Retry::Safe;
         let mut response = problem_response(&Problem {
             status,
-            detail: exceeded_limit.as_deref().or(reason_detail(reason)),
+            detail: detail.as_deref().or(reason_detail(reason)),
             retryable: code.retryable(outcome.unwrap_or(FailureOutcome::NotApplied), retry_is_safe),
             leader,
             leader_http: leader_http.as_deref(),

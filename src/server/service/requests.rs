@@ -254,14 +254,14 @@ impl Service {
         Ok(self.registry(mode).may_have_issued(revision))
     }
 
-    /// Returns how many nodes a quorum read can ask, if the registry knows that.
-    pub fn read_nodes_max(
+    /// Returns the highest `r` or `w` that can succeed, if the registry knows that.
+    pub fn quorum_max(
         &self,
         caller: &Principal,
         mode: Mode,
     ) -> Result<Option<usize>, Forbidden> {
         caller.check_known()?;
-        Ok(self.registry(mode).read_nodes_max())
+        Ok(self.registry(mode).quorum_max())
     }
 
     /// Checks that this node serves one or both modes. This needs no authentication, because load

@@ -109,13 +109,7 @@ impl Applications {
         // The metadata differs each time, so that each write changes the entry.
         let meta = format!(r#"{{"at":{}}}"#, self.run.elapsed().as_millis());
         let write = client.register(name, "writer").meta(meta).action().expect("it is valid");
-        let Ok(reply) = client.execute(&write).await else { return false };
-
-        // In `ap`, a write has a response even if too few servers have acknowledged it.
-        match reply.provenance.acks {
-            Some((have, wanted)) => have >= wanted,
-            None => true,
-        }
+        client.execute(&write).await.is_ok()
     }
 
     /// Competes for a lock. One lock begins beside each server, because the effect of a fault

@@ -33,9 +33,10 @@ async fn a_single_node_serves_immediately() {
     }
 
     let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
-    let reply = node.registry.execute(register("x", "o"), &call).await.unwrap();
-    assert_eq!(reply.provenance.acks, Some((1, 2)), "fewer than asked for, and no failure");
-    assert_eq!(reply.provenance.peers, Some((0, 1)));
+    let failure = node.registry.execute(register("x", "o"), &call).await.unwrap_err();
+    assert_eq!(failure, CommandFailure::Unknown(FailureReason::NoQuorum));
+    let reply = node.registry.execute(register("x", "o"), &CommandOptions::new(soon())).await;
+    assert_eq!(reply.unwrap().provenance.peers, Some((0, 1)));
     node.stop().await;
 }
 

@@ -292,8 +292,8 @@ impl Registry for BuggyRegistry {
         self.inner.may_have_issued(revision)
     }
 
-    fn read_nodes_max(&self) -> Option<usize> {
-        self.inner.read_nodes_max()
+    fn quorum_max(&self) -> Option<usize> {
+        self.inner.quorum_max()
     }
 
     fn check_history(

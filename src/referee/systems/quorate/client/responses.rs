@@ -30,25 +30,10 @@ use crate::systems::quorate::cp_revision;
 /// Returns the completion of a command to which the node has responded with an outcome.
 pub(super) fn complete_command(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     // A mismatch does not prove that the command had no effect.
-    let Some(completed) = with_outcome(operation, reply) else {
-        return Completion::Info(mismatch(&reply.value));
-    };
-
-    // A rejected command, or one that finds its entry already deleted, has written nothing. Its
-    // number of acknowledgements therefore does not matter.
-    if matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before)) {
-        return Completion::Ok(completed);
+    match with_outcome(operation, reply) {
+        Some(completed) => Completion::Ok(completed),
+        None => Completion::Info(mismatch(&reply.value)),
     }
-
-    // Too few nodes have the write, but it is not rolled back (protocol A8).
-    if let Some((have, wanted)) = reply.provenance.acks
-        && have < wanted
-    {
-        let message = format!("{have} of {wanted} servers have it");
-        return Completion::Info(FailureCause::Rejected.with(message));
-    }
-
-    Completion::Ok(completed)
 }
 
 /// Returns the completion of a query to which the node has responded with a result.
@@ -345,40 +330,13 @@ mod tests {
         entry
     }
 
-    fn reply<T>(value: T, acks: Option<(usize, usize)>) -> Reply<T> {
-        Reply {
-            value,
-            revision: Revision::Cp(1),
-            provenance: Provenance { acks, ..Provenance::default() },
-        }
-    }
-
-    #[test]
-    fn too_few_acks_make_a_write_unknown_but_not_a_rejection() {
-        let with_one_ack =
-            |operation, outcome| complete_command(&operation, &reply(outcome, Some((1, 2))));
-        let unregister = || Operation::Unregister {
-            name: "job".to_owned(),
-            token: Some("1".to_owned()),
-            result: None,
-        };
-        let taken = Outcome::Rejected(Rejection::NameTaken { current: entry() });
-        assert!(matches!(with_one_ack(register("job", "bob"), taken), Completion::Ok(_)));
-        assert!(matches!(
-            with_one_ack(unregister(), Outcome::Ended(DeleteOutcome::Before)),
-            Completion::Ok(_)
-        ));
-        assert!(matches!(
-            with_one_ack(unregister(), Outcome::Ended(DeleteOutcome::Now)),
-            Completion::Info(_)
-        ));
-        let granted = Outcome::Granted { entry: entry(), hides: None };
-        assert!(matches!(with_one_ack(register("job", "alice"), granted), Completion::Info(_)));
+    fn reply<T>(value: T) -> Reply<T> {
+        Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() }
     }
 
     #[test]
     fn a_response_about_another_name_or_owner_is_recorded_as_an_error() {
-        let held = reply(Outcome::Held { entry: entry() }, None);
+        let held = reply(Outcome::Held { entry: entry() });
         assert!(matches!(complete_command(&register("job", "alice"), &held), Completion::Ok(_)));
         for other in [register("job", "bob"), register("other", "alice")] {
             assert!(matches!(
@@ -387,7 +345,7 @@ mod tests {
             ));
         }
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };
-        let found = reply(QueryResult::Entry(entry()), None);
+        let found = reply(QueryResult::Entry(entry()));
         assert!(
             with_query_result(&whereis("job"), &found).is_some()
                 && with_query_result(&whereis("other"), &found).is_none()

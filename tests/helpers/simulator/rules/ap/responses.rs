@@ -211,11 +211,7 @@ impl<'a> Exchange<'a> {
         let holding = self.model.nodes.values().filter(|node| node.facts.version.covers(written));
         let copies = BTreeSet::from_iter(holding.map(|node| node.facts.me.node)).len();
         ensure!(acks <= copies, "counts more than the {copies} nodes with the write (protocol A8)");
-        let has_time = self.elapsed_ms + MARGIN_MS < self.timeout_ms;
-        ensure!(
-            !has_time || self.steady_peers().is_none_or(|peers| acks >= wanted.min(peers + 1)),
-            "does not wait for its reachable peers (protocol A8)"
-        );
+        ensure!(acks >= wanted, "succeeds with only {acks} copies (protocol A8)");
         Ok(())
     }
 

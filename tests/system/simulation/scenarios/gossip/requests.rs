@@ -12,7 +12,7 @@ use quorate_server::internals::clusters::gossip::{
 };
 use quorate_server::internals::clusters::register;
 use quorate_server::internals::net::{Direction, InjectedFault};
-use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
+use quorate_server::internals::{CommandFailure, CommandOptions, QueryFailure, QueryOptions, Registry};
 use test_kit::{text, variants};
 use tokio::time::Instant;
 
@@ -84,19 +84,25 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
 }
 
 #[test]
-fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
+fn a8_a_write_with_too_few_acks_has_an_unknown_outcome() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
+        let token = granted(cluster.execute(1, register("old", "o"), 3).await.value).token;
         cluster.partition(&[1, 2]);
         cluster
             .wait("server 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
             .await;
-        let reply = cluster.execute(1, register("x", "o"), 3).await;
-        assert!(matches!(reply.value, Outcome::Granted { .. }), "{reply:?}");
-        assert_eq!(reply.provenance.acks, Some((2, 3)));
-        let reply = batch(&cluster, 3, vec![register("y", "o")], 2).await;
-        assert_eq!(reply.provenance.acks, Some((1, 2)));
-        assert!(matches!(reply.value[..], [Outcome::Granted { .. }]));
+
+        // A retry finds its write done, and must not take that for success.
+        let registry = &cluster.nodes[&1].gossip.registry;
+        let unknown = Some(CommandFailure::Unknown(FailureReason::NoQuorum));
+        for write in [register("x", "o"), join("m", None), unregister("old", Some(token))] {
+            let call = || CommandOptions { acks: 3, ..CommandOptions::new(soon()) };
+            assert_eq!(registry.execute(write.clone(), &call()).await.err(), unknown);
+            assert_eq!(registry.execute(write.clone(), &call()).await.err(), unknown);
+            assert_eq!(registry.batch(vec![write.clone()], &call()).await.err(), unknown);
+            assert_eq!(cluster.execute(1, write, 2).await.provenance.acks, Some((2, 2)));
+        }
     });
 }
 
