@@ -11,7 +11,7 @@ images:
 replicas:
   - {name: quorate, count: 3}
 
-# A change here restarts the pods, one at a time.
+# The pods get a change when the script `rollout` restarts them.
 configMapGenerator:
   - name: quorate
     literals:

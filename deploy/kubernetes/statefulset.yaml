@@ -8,6 +8,9 @@ spec:
   ordinals: {start: 1}
   # A server cannot become ready without a quorum, so the pods have to start together.
   podManagementPolicy: Parallel
+  # With that policy, a rolling update stops a pod even while another one is down. The script
+  # `rollout` evicts the pods instead, which respects the disruption budget.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
   template:
@@ -70,8 +73,8 @@ spec:
           ports:
             - {name: https, containerPort: 7401}
             - {name: peer, containerPort: 7501}
-          # A server is ready when it is a voter and can reach a majority. Rolling restarts and the
-          # disruption budget rely on this.
+          # A server is ready when it is a voter and can reach a majority. The disruption budget
+          # relies on this.
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 2

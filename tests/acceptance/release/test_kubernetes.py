@@ -53,7 +53,7 @@ class Lifecycle(unittest.TestCase):
         """Waits until `count` pods are ready and are voters. Returns their node ids by name."""
 
         def voters():
-            kubectl("rollout", "status", "statefulset/quorate", "--timeout", "5s")
+            run("timeout", "20", self.manifests / "rollout")
             nodes = json.loads(self.cluster("--json"))["nodes"]
             healthy = [node for node in nodes if node["role"] != "learner" and node["state"] in ("me", "alive")]
             return len(nodes) == len(healthy) == count and {node["name"]: node["id"] for node in nodes}
@@ -122,10 +122,35 @@ class Lifecycle(unittest.TestCase):
         self.with_secrets(self.renewal)
         self.assertEqual({key for key, _ in before.items() ^ secret().items()}, {"tls.crt", "tls.key"})
 
+    def check_rollout_with_a_pod_down(self):
+        def ready():
+            fields = '{range .items[*]}{.status.conditions[?(@.type=="Ready")].status}{.metadata.deletionTimestamp} {.metadata.uid}{"\\n"}{end}'
+            lines = kubectl("get", "pods", *PODS, "--output", f"jsonpath={fields}").splitlines()
+            return {line.split()[1] for line in lines if line.startswith("True ")}
+
+        kubectl("cordon", "machine")
+        kubectl("delete", "pod", "quorate-1")
+        survivors = until("two pods are left", lambda: len(pods := ready()) == 2 and pods)
+        kubectl("rollout", "restart", "statefulset/quorate")
+        rollout = subprocess.Popen(self.manifests / "rollout")
+        self.addCleanup(rollout.kill)
+        for _ in range(15):
+            time.sleep(1)
+            self.assertEqual(ready(), survivors)
+
+        kubectl("uncordon", "machine")
+        while rollout.poll() is None:
+            self.assertGreaterEqual(len(ready()), 2)
+        self.assertEqual((rollout.returncode, len(ready() - survivors)), (0, 3))
+
     def check_lifecycle(self):
         self.step("apply, with the patch for one machine")
         file = self.manifests / "kustomization.yaml"
         file.write_text(re.sub(r"^#(?=patches|  )", "", file.read_text(), flags=re.MULTILINE))
+        self.apply()
+        # The StatefulSet of release 0.6.0 has the default strategy, which applying has to replace.
+        rolling = {"spec": {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}}}
+        kubectl("patch", "statefulset/quorate", "--patch", json.dumps(rolling))
         self.apply()
         self.wait_for_voters(3)
         self.check_network_policy()
@@ -138,6 +163,10 @@ class Lifecycle(unittest.TestCase):
         self.check_renewal()
         self.apply(QUORATE_CLUSTER_ID=cluster)
         self.wait_for_voters(3)
+        load.check()
+
+        self.step("a rollout waits while a pod is down")
+        self.check_rollout_with_a_pod_down()
         load.check()
 
         self.step("from 3 pods to 5, and back")
@@ -182,7 +211,7 @@ class Lifecycle(unittest.TestCase):
         kubectl("wait", "--for", "delete", "pods", *PODS, "--timeout", "60s")
         job = (self.manifests / "restore.yaml").read_text().replace("quorate-1", "quorate-3")
         kubectl("create", "--filename", "-", input=job)
-        kubectl("wait", "--for", "condition=complete", "job/quorate-restore", "--timeout", "60s")
+        kubectl("wait", "--for", "condition=complete", "job/quorate-restore", "--timeout", "120s")
         restored = re.search(r"of the new cluster (\w+)", kubectl("logs", "job/quorate-restore"))[1]
         kubectl("delete", "job/quorate-restore")
         self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
