@@ -129,8 +129,10 @@ struct Decision {
 }
 
 impl Decision {
-    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_resolved: true, awaits_keep_alive: false };
-    const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false, awaits_keep_alive: false };
+    const NO_CONFLICT: Self =
+        Self { defeats: Vec::new(), is_resolved: true, awaits_keep_alive: false };
+    const POSTPONED: Self =
+        Self { defeats: Vec::new(), is_resolved: false, awaits_keep_alive: false };
 }
 
 /// A read-only view of what decides a conflict: this node's state, and the peers that it can reach.
@@ -175,7 +177,11 @@ impl ConflictView<'_> {
         let defeats = losers
             .iter()
             .filter(|loser| {
-                if is_twin(loser, winner) { has_live_holder } else { self.is_mine_to_withdraw(loser) }
+                if is_twin(loser, winner) {
+                    has_live_holder
+                } else {
+                    self.is_mine_to_withdraw(loser)
+                }
             })
             .map(|loser| Defeat {
                 name: name.clone(),
@@ -229,7 +235,8 @@ impl ConflictView<'_> {
     /// Returns the processes that are alive and run a timer for the grant's lease, which a process
     /// does after it has received a keep-alive.
     fn alive_with_timer(&self, grant: &Grant) -> Vec<Incarnation> {
-        let timers = grant.lease.iter().flat_map(|lease| self.node.replica.map.timers.of_lease(lease));
+        let timers =
+            grant.lease.iter().flat_map(|lease| self.node.replica.map.timers.of_lease(lease));
         timers
             .map(|timer| timer.id.incarnation)
             .filter(|incarnation| self.node.contacts.liveness_of(*incarnation) == Liveness::Alive)

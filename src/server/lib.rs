@@ -62,11 +62,10 @@ pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::{cgroup_limit, purge_in_background};
 pub use crate::node::node::RunningNode;
-pub use crate::node::restore::{
-    RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup,
-};
+pub use crate::node::restore::{Restored, Source, VerifiedBackup, restore, verify_backup};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHeader};
+pub use crate::raft::table::FIRST_REVISION_MAX;
 pub use crate::service::{AUDIT_WRITES, Rights, create_credential};
 
 /// Reads which node a data directory belongs to, without starting that node.

@@ -318,6 +318,7 @@ impl Program for LocalNode {
         // The seeds include every node, so there is no need to wait for an existing cluster to make
         // contact before bootstrapping.
         command.args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"]);
+        command.arg("--count-from-one");
         for (flag, value) in &self.flags {
             command.arg(flag).arg(value);
         }

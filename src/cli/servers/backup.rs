@@ -4,29 +4,34 @@
 //! The server crate defines the format and does the restoring. This file adds two safeguards:
 //!
 //! - A backup is verified while it is downloaded, and gets its final name only when it is complete
-//!   and on disk. A failed attempt therefore never replaces a good backup.
-//! - A restore prints how long the operator must wait before starting the new cluster. Clients of
-//!   the old cluster may keep acting as the owners of their names until their leases expire.
+//!   and on disk. A failed attempt therefore never replaces a good backup. Nor does the backup of
+//!   another cluster, which may be an empty one that has taken the place of a lost one.
+//! - A restore waits before it finishes. Clients of the old cluster may keep acting as the owners of
+//!   their names until their leases expire.
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use anyhow::Context;
 use clap::Args;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use quorate_api::{Holder, LeaseStatus, Mode};
-use quorate_client::{Cause, Client, Download, Error};
+use quorate_client::{Call, Cause, Client, Download, Error};
 use quorate_server::{
-    BackupCheck, BackupDefect, BackupError, BackupHeader, RESTORED_REVISION_MAX, Restored, Source,
+    BackupCheck, BackupDefect, BackupError, BackupHeader, FIRST_REVISION_MAX, Restored, Source,
     VerifiedBackup, node_name, number, peer_address, restore, verify_backup,
 };
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError};
 use crate::cli::os_signals::stop_signal;
+
+/// The shortest default wait of a restore. It covers the usual TTLs, also of leases that began after
+/// the backup.
+const WAIT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub(crate) struct BackupArgs {
@@ -75,8 +80,17 @@ pub(crate) struct RestoreArgs {
     peer: String,
     /// Issue only revisions and fencing tokens above this number, which must exceed all that were
     /// ever issued [default: the current time in microseconds]
-    #[arg(long, value_name = "N", value_parser = number::<u64>(0..=RESTORED_REVISION_MAX))]
+    #[arg(long, value_name = "N", value_parser = number::<u64>(0..=FIRST_REVISION_MAX))]
     revision_above: Option<u64>,
+    /// How long to wait for the old cluster's lock holders to stop, such as 0s if they have stopped
+    /// already [default: the longest TTL of a leased name, and at least 1m]
+    #[arg(long, env = "QUORATE_RESTORE_WAIT", value_name = "TIME", value_parser = parse_wait)]
+    wait: Option<Duration>,
+}
+
+fn parse_wait(text: &str) -> Result<Duration, &'static str> {
+    let wait = text.parse::<SignedDuration>().ok().and_then(|wait| wait.try_into().ok());
+    wait.ok_or("expected a time such as 0s, 5m or 1h")
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -171,6 +185,7 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
 
     let Some(file) = file else {
         copy(download, &mut io::stdout(), "standard output").await.context("no backup")?;
+        note_entries_of_ap(&client).await;
         return Ok(Exit::Yes);
     };
     let CopiedBackup { bytes, header } = save(download, file).await.context("no backup")?;
@@ -180,7 +195,17 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
         header.cluster,
         header.revision
     );
+    note_entries_of_ap(&client).await;
     Ok(Exit::Yes)
+}
+
+/// Says that the backup lacks the entries of `ap`, if there are any.
+async fn note_entries_of_ap(client: &Client) {
+    let Ok(status) = client.call(Call::cluster()).await else { return };
+    let entries = status.ap.names + status.ap.members;
+    if entries > 0 {
+        eprintln!("note: ap is not stored, so the backup lacks its entries ({entries})");
+    }
 }
 
 /// Writes a backup to a file, which appears only when the backup is complete and on disk.
@@ -197,6 +222,7 @@ async fn save(download: Download, file: &Path) -> Result<CopiedBackup, SaveError
     let mut output = fs::File::create_new(&partial.path).map_err(write_error)?;
     let copied = copy(download, &mut output, &file.display().to_string()).await?;
     output.sync_all().map_err(write_error)?;
+    keep_other_cluster(file, &copied.header.cluster).map_err(write_error)?;
 
     // Sync the directory too, or a power failure could undo the rename after the backup was
     // reported as saved. A directory that is writable but not readable cannot be synced.
@@ -207,6 +233,29 @@ async fn save(download: Download, file: &Path) -> Result<CopiedBackup, SaveError
 
     partial.is_complete = true;
     Ok(copied)
+}
+
+/// Renames a file that is the backup of another cluster than this one.
+fn keep_other_cluster(file: &Path, cluster: &str) -> io::Result<()> {
+    if !file.is_file() {
+        return Ok(());
+    }
+    let Some(other) = BackupHeader::read_from(fs::File::open(file)?)? else { return Ok(()) };
+    if other.cluster == cluster {
+        return Ok(());
+    }
+
+    // The file is input, so its cluster id must not lead to another directory.
+    let id = other.cluster.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+    let kept = file.with_added_extension(format!("{id}-{}", other.revision));
+    fs::rename(file, &kept)?;
+    eprintln!(
+        "warning: {} was the backup of another cluster, and is now {}. If that cluster has lost \
+         its data, restore that file.",
+        file.display(),
+        kept.display()
+    );
+    Ok(())
 }
 
 /// A file that is removed when dropped, unless it is complete.
@@ -247,61 +296,62 @@ async fn copy(
 /// the operator's next steps.
 pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     crate::cli::keep_files_private();
-    let RestoreArgs { file, from: survivor, data, name, peer, revision_above } = args;
+    let RestoreArgs { file, from: survivor, data, name, peer, revision_above, wait } = args;
     let source = match (&file, &survivor) {
         (Some(file), _) => Source::Backup(file),
         (None, Some(directory)) => Source::Survivor(directory),
         (None, None) => unreachable!("one of the two is required"),
     };
-    let restored =
-        crate::cli::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
+    let report_and_wait = |restored: &Restored| {
+        print_result(restored, &data, survivor.is_some());
+        wait_for_holders(&restored.longest_leases, wait);
+    };
+    let restoring = restore(source, &data, name, &peer, revision_above, &report_and_wait);
+    let restored = crate::cli::runtime()?.block_on(restoring)?;
 
+    print_start_commands(&restored.cluster, &data, &peer);
+    Ok(Exit::Yes)
+}
+
+fn print_result(restored: &Restored, data: &Path, is_from_survivor: bool) {
     let (old_cluster, old_revision) = &restored.from;
     println!(
-        "{} has the data of cluster {old_cluster} at revision {old_revision}; it is server 1 of \
+        "{} gets the data of cluster {old_cluster} at revision {old_revision}; it is server 1 of \
          the new cluster {}, whose revisions continue from {}",
         data.display(),
         restored.cluster,
         restored.revision,
     );
-    if survivor.is_some() {
+    if is_from_survivor {
         eprintln!(
             "warning: ap starts empty, and cp writes that this survivor had not received are lost. \
              If there are other survivors, restore from each, and keep the one whose data was at \
              the highest revision."
         );
     }
-
-    print_leases_to_wait_for(&restored);
-    print_start_commands(&restored.cluster, &data, &peer);
-    Ok(Exit::Yes)
 }
 
-/// Explains why the new cluster must wait for the old cluster's leases, and lists the longest ones.
-fn print_leases_to_wait_for(restored: &Restored) {
-    let Restored { longest_leases, leases, .. } = restored;
-    let longest_ttl = match longest_leases.first() {
-        Some(lease) => format!(" ({} s in this table)", ttl_seconds(lease)),
-        None => String::new(),
-    };
-    println!(
-        "first stop all servers of the old cluster, and wait for the longest TTL of its \
-         leases{longest_ttl}: until then, their holders may still be working"
-    );
-    println!(
-        "if you start sooner, the new cluster may grant a name while its old holder is still \
-         working; you need not wait for a holder that you have stopped"
-    );
+/// Waits until the holders of the old cluster must have stopped, or for the operator's own time.
+fn wait_for_holders(longest_leases: &[LeaseStatus], chosen: Option<Duration>) {
+    let longest_ttl = longest_leases.first().map_or(0, ttl_seconds);
+    let wait = chosen.unwrap_or(WAIT_MIN.max(Duration::from_secs(longest_ttl)));
+    if wait.is_zero() {
+        return;
+    }
 
+    println!(
+        "waiting {} s, because holders work until their leases expire; all servers of the old \
+         cluster must be stopped by now",
+        wait.as_secs()
+    );
+    println!("if those holders have stopped, interrupt this command, and repeat it with --wait 0s");
     if !longest_leases.is_empty() {
-        println!(
-            "the longest leases ({} of {leases}; the old cluster may have granted more since):",
-            longest_leases.len()
-        );
+        println!("the longest leases with names (the old cluster may have granted more since):");
         for lease in longest_leases {
             println!("  {}", describe_lease(lease));
         }
     }
+    thread::sleep(wait);
 }
 
 fn print_start_commands(cluster: &str, data: &Path, peer: &str) {
@@ -311,7 +361,7 @@ fn print_start_commands(cluster: &str, data: &Path, peer: &str) {
         Err(_) => format!("0.0.0.0:{}", peer.rsplit(':').next().unwrap_or_default()),
     };
     println!(
-        "then start it with your flags for TLS and access tokens, and: quorate serve --peer \
+        "now start it with your flags for TLS and access tokens, and: quorate serve --peer \
          {listen} --data {} --cluster-id {cluster}",
         data.display()
     );
@@ -338,7 +388,7 @@ fn describe_lease(lease: &LeaseStatus) -> String {
     format!("lease {}: {}", lease.info.lease, parts.join(", "))
 }
 
-/// Returns a lease's TTL, rounded up so that the operator never waits too briefly.
+/// Returns a lease's TTL, rounded up so that a wait is never too short.
 fn ttl_seconds(lease: &LeaseStatus) -> u64 {
     lease.info.ttl_ms.div_ceil(1_000)
 }

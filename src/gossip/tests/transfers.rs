@@ -155,8 +155,7 @@ fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_
         [(2, [500, 1_000, 2_000, 4_000, 4_000]), (400, [800, 1_600, 3_200, 4_000, 4_000])]
     {
         let me = Incarnation { node: 1, bits: 1 };
-        let mut contacts =
-            PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now::from_ms(0, 0));
+        let mut contacts = PeerContacts::new(me, &[2], BTreeSet::new(), 1, Now::from_ms(0, 0));
         contacts.peers.get_mut(&2).unwrap().window.on_pong(round_trip_ms);
 
         for timeout_ms in timeouts_ms {

@@ -79,6 +79,8 @@ struct Ring<E> {
     first: u64,
     /// The number of the first event since the last restart.
     first_since_restart: u64,
+    /// The number of the first event ever, if [`Feed::begin_at`] has set it.
+    beginning: Option<u64>,
     len_max: usize,
     weight: usize,
     weight_max: usize,
@@ -216,6 +218,7 @@ impl<E> Feed<E> {
             events: VecDeque::new(),
             first: next,
             first_since_restart: next,
+            beginning: None,
             len_max: len_max.max(1),
             weight: 0,
             weight_max,
@@ -311,6 +314,18 @@ impl<E> Feed<E> {
         let mut readers = self.readers();
         readers.published = next;
         readers.wake_all(0);
+    }
+
+    /// Gives the first event ever this number instead of 1. Unlike after a restart, a reader that
+    /// waits for event 1 has missed nothing, and continues there.
+    pub fn begin_at(&self, next: u64) {
+        self.ring().beginning = Some(next);
+        self.restart(next);
+    }
+
+    /// Returns the number that an event really has, which differs only for the first one.
+    pub fn renumber(&self, number: u64) -> u64 {
+        if number == 1 { self.ring().beginning.unwrap_or(1) } else { number }
     }
 
     /// Returns the numbers of the oldest event and of the next one.

@@ -165,6 +165,7 @@ impl Reader {
     /// Returns up to `max` published events. The caller still has to filter them with
     /// [`select`](Self::select).
     pub fn read(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, Gone> {
+        self.seek(self.feed.renumber(self.next));
         self.skip();
         if self.next == self.end {
             return Ok(Vec::new());

@@ -27,8 +27,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Consistency, DeleteOutcome, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name,
-    Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
+    Action, Consistency, DeleteOutcome, FailureReason, Holder, KeepAliveReply, LeaseId,
+    META_LEN_MAX, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
+    Token, WatchRequest,
 };
 use quorate_gossip::{Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;

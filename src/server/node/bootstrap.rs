@@ -51,6 +51,8 @@ pub struct Newcomer {
     pub transport: PeerTransport,
     pub config: Arc<Config>,
     pub identity: Arc<IdentityStore>,
+    /// The cluster in which this node was before it lost its data.
+    pub former_cluster: Option<String>,
     pub name: String,
     /// This node's disk id.
     pub disk: u64,
@@ -357,6 +359,16 @@ impl Newcomer {
                 "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
                  --cluster-id {id}: add a server of that cluster to --seeds, or restore a backup \
                  (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
+            ));
+        }
+
+        if let (Some(id), Some(file)) = (&self.former_cluster, &self.config.cluster_id_file) {
+            return Some(format!(
+                "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
+                 been in the cluster {id}: mount its disk, add a server of that cluster to \
+                 --seeds, or restore a backup (`quorate restore --help`). For a new, empty \
+                 cluster, delete {} there, and restart that server",
+                file.display()
             ));
         }
 

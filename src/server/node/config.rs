@@ -88,6 +88,10 @@ pub struct ServeArgs {
     /// `quorate cluster` shows the id
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<String>,
+    /// Record the cluster's id in this file, which must be outside --data. If the server then loses
+    /// its data, it joins a cluster, and never bootstraps a new one
+    #[arg(long, env = "QUORATE_CLUSTER_ID_FILE", value_name = "FILE")]
+    pub cluster_id_file: Option<PathBuf>,
     /// If --data is empty, replace the member that has this server's name and address, once that
     /// member has been unreachable for 10 s
     #[arg(long, env = "QUORATE_REPLACE")]
@@ -136,6 +140,9 @@ pub struct ServeArgs {
     /// bootstraps a new one
     #[arg(long, hide = true, value_name = "MS", default_value_t = FOUND_AFTER.as_millis() as u64)]
     pub found_after_ms: u64,
+    /// Let the revisions of a new cluster begin at 1, so that they are easy to read
+    #[arg(long, hide = true)]
+    pub count_from_one: bool,
     /// How long /readyz returns 503 before this server stops, so that load balancers can drain it
     #[arg(long, env = "QUORATE_DRAIN_MS", value_name = "MS", default_value_t = 0)]
     pub drain_ms: u64,
@@ -257,6 +264,10 @@ pub struct Config {
     pub advertise_peer: Option<String>,
     /// The only cluster that this node may belong to. If set, the node never bootstraps a cluster.
     pub cluster_id: Option<String>,
+    /// The file in which this node records its cluster's id, outside the data directory.
+    pub cluster_id_file: Option<PathBuf>,
+    /// True if the revisions of a new cluster begin at 1, instead of at the time (protocol C11).
+    pub counts_from_one: bool,
     /// True if this node, when its disk is empty, asks to replace the member with the same name.
     pub replaces: bool,
     /// True if this node joins without a vote.
@@ -388,6 +399,8 @@ impl TryFrom<ServeArgs> for Config {
             min_voters: args.min_voters,
             advertise_peer: args.advertise_peer,
             cluster_id,
+            cluster_id_file: args.cluster_id_file,
+            counts_from_one: args.count_from_one,
             replaces: args.replace,
             is_learner: args.learner,
             versions,

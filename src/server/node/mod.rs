@@ -21,6 +21,7 @@
 //! - [`poll`]: what a node with an empty disk learns from the responses
 //! - [`bootstrap`]: how such a node looks for a cluster, and joins it
 //! - [`new_cluster`]: how such nodes agree on a new cluster if they find none
+//! - [`cluster_id_file`]: the record that keeps such a node from bootstrapping a second time
 //! - [`newcomers`]: how members add such a node, or let it replace a member
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
@@ -37,6 +38,7 @@
 mod bootstrap;
 mod client_limits;
 mod cluster;
+mod cluster_id_file;
 pub mod config;
 mod cp_slot;
 mod directory;

@@ -3,11 +3,13 @@
 //! A cluster that has permanently lost its majority cannot commit anything, not even a change of
 //! membership. A restore copies its `cp` table into a new cluster, which other nodes can then join.
 //! The source is a backup file or a *survivor*: the data directory of one of the old nodes.
-//! [`verify_backup`] checks a backup file without restoring it. A restore has three problems:
+//! [`verify_backup`] checks a backup file without restoring it. A restore has four problems:
 //!
 //! - The old cluster may have issued fencing tokens after the source was written, and new tokens
 //!   must be greater. Tokens are revisions, so the revision jumps to the current time in
 //!   microseconds, for example from 52,000 to 1,800,000,000,000,000 (protocol C11).
+//! - A holder that the source lacks may still be working. The directory becomes usable only after
+//!   the caller has waited for such holders.
 //! - Old nodes may come back. The new cluster has a new id, so they cannot connect to it.
 //! - The restore may crash, and no node may start from half of the data. A marker file therefore
 //!   shows that the directory is unfinished, until all data is durable. See [`RestoreTarget`].
@@ -39,9 +41,6 @@ use crate::raft::storage::backup::{self, BackupError, BackupHeader, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
 use crate::raft::table::Table;
 
-/// The greatest revision that a restore continues from. Many JSON parsers use doubles, which are
-/// exact up to 2^53. This limit leaves room for 7 * 10^12 further changes.
-pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
 /// The number of leases in [`Restored::longest_leases`].
 const LISTED_LEASES: usize = 5;
 /// The number of entries that are listed for each of those leases.
@@ -66,11 +65,9 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
-    /// The leases with the longest TTLs, longest first, each with its first entries. Their holders
-    /// may keep working for that long after the old cluster has stopped.
+    /// The leases that have names and the longest TTLs, longest first, each with its first entries.
+    /// Their holders may keep working for that long after the old cluster has stopped.
     pub longest_leases: Vec<LeaseStatus>,
-    /// The number of all leases in the table.
-    pub leases: u64,
 }
 
 /// The header of a backup that this release can restore, and the numbers of items in its table.
@@ -156,17 +153,20 @@ impl RestoreError {
 /// - `peer` is the address at which other nodes will dial the node.
 /// - `revision_above` is the operator's upper bound for the old cluster's revisions. It is used if
 ///   it is greater than the time in microseconds (protocol C11).
+/// - `wait_for_holders` is called when the data is written. No node can start until it has returned.
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
     name: Option<String>,
     peer: &'a str,
     revision_above: Option<u64>,
+    wait_for_holders: &'a (dyn Fn(&Restored) + Sync),
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // An async fn would be compiled again in each crate that awaits it, unlike a boxed future.
     Box::pin(async move {
         let target = RestoreTarget::lock(dir)?;
-        let restored = write_new_cluster(source, &target, name, peer, revision_above).await;
+        let restored =
+            write_new_cluster(source, &target, name, peer, revision_above, wait_for_holders).await;
 
         // The first error is the one to report. If the cleanup fails too, no node will start from
         // what remains.
@@ -297,6 +297,7 @@ async fn write_new_cluster(
     name: Option<String>,
     peer: &str,
     revision_above: Option<u64>,
+    wait_for_holders: &(dyn Fn(&Restored) + Sync),
 ) -> Result<Restored, RestoreError> {
     let dir = target.dir;
     let old = match source {
@@ -312,16 +313,20 @@ async fn write_new_cluster(
     table.skip_to(revision);
 
     let longest_leases = longest_leases(&table);
-    let leases = table.leases_len();
 
     let cluster = format!("{:016x}", rand::random::<u64>());
     let member = first_member(name.or(old.name), peer);
     let owner = DataOwner { cluster: cluster.clone(), node: FIRST_NODE };
     backup::restore(dir, &owner, &member, table, old.term + 1).await?;
 
+    let restored =
+        Restored { cluster, from: (old.cluster, old_revision), revision, longest_leases };
+    wait_for_holders(&restored);
+
     // The identity comes last, because a node can start as soon as it exists.
-    target.commit(cluster.clone(), member).map_err(|error| RestoreError::unusable(dir, error))?;
-    Ok(Restored { cluster, from: (old.cluster, old_revision), revision, longest_leases, leases })
+    let cluster = restored.cluster.clone();
+    target.commit(cluster, member).map_err(|error| RestoreError::unusable(dir, error))?;
+    Ok(restored)
 }
 
 /// Returns the only member of the new cluster, with a new disk id.
@@ -331,7 +336,7 @@ fn first_member(name: Option<String>, peer: &str) -> ClusterMember {
     ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) }
 }
 
-/// Returns the leases with the longest TTLs, each with its first entries.
+/// Returns the leases that have names and the longest TTLs, each with its first entries.
 fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     let mut statuses = Vec::new();
     for lease in table.longest_leases(LISTED_LEASES) {

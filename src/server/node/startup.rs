@@ -28,6 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use super::bootstrap::Newcomer;
 use super::cluster::{NodeView, observe_usage, redial_rejected};
+use super::cluster_id_file;
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use super::directory::DirectoryWatch;
@@ -56,6 +57,8 @@ use crate::net::fault::FaultTable;
 use crate::net::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
 use crate::net::transport::PeerTransport;
+use crate::raft::formats::v4;
+use crate::raft::types::version_of;
 use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, CurrentCredentials, Service, WaitingService};
 
@@ -107,6 +110,7 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     }
     let identity = node.store.current();
     node.api_slot.set_cluster_id(&identity.cluster);
+    cluster_id_file::record(&node.env, &node.config, &identity.cluster).await;
 
     let (peers, seed_requests) = node.connect_to_peers(&identity).await;
     let view = node.start_registries(&identity, &peers).await?;
@@ -261,6 +265,7 @@ impl StartingNode {
             transport,
             config: self.config.clone(),
             identity: self.store.clone(),
+            former_cluster: cluster_id_file::read(&self.env, &self.config).await,
             address: self.own_address(&identity),
             name: identity.name,
             disk: identity.disk,
@@ -369,6 +374,9 @@ impl StartingNode {
         let raft = RaftConfig {
             // Node 1 is the coordinator of the bootstrap, and writes the first membership.
             may_bootstrap: identity.node == 1,
+            // The log of version 3 cannot carry the first revision.
+            counts_from_clock: !self.config.counts_from_one
+                && version_of(&identity.members) >= v4::VERSION,
             cluster_members: identity.members.clone(),
             meter: self.meter.clone(),
             ..raft_config(&self.config, identity.node, &self.env, &self.budget)

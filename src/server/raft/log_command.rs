@@ -40,6 +40,8 @@ pub struct Write {
     pub by: Option<CredentialName>,
     /// The epoch that orders the write after the abandoned attempts of its client (protocol C6).
     pub epoch: Option<LeaseEpoch>,
+    /// The revision from which the table continues, if it has never changed (protocol C11).
+    pub first_revision: Option<u64>,
     /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
     pub defers_release: bool,
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
@@ -79,7 +81,7 @@ impl LogCommand {
     /// Returns the lowest cluster version at which every member applies this log command alike.
     pub fn min_version(&self) -> u16 {
         match self.writes() {
-            [] | [Write { epoch: None, .. }] => v3::VERSION,
+            [] | [Write { epoch: None, first_revision: None, .. }] => v3::VERSION,
             _ => v4::VERSION,
         }
     }

@@ -69,6 +69,8 @@ pub struct RaftConfig {
     /// True if this node bootstraps the cluster by writing the initial membership to an empty log.
     /// The other nodes wait for it.
     pub may_bootstrap: bool,
+    /// True if the revisions of a new cluster begin at the time in microseconds, instead of at 1.
+    pub counts_from_clock: bool,
     /// The rules by which the leader removes members that are down.
     pub dead_members: Option<DeadMemberPolicy>,
     /// The directory of the log (`raft/`), the snapshots (`snap/`), and the file that says which
@@ -107,6 +109,7 @@ impl RaftConfig {
             node,
             // Only one node bootstraps, because simultaneous candidates would split the vote.
             may_bootstrap: cluster_members.keys().next() == Some(&node),
+            counts_from_clock: false,
             dead_members: None,
             cluster_members: cluster_members
                 .into_iter()

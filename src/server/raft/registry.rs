@@ -66,6 +66,8 @@ pub struct RaftRegistry {
     log: LogStore,
     leadership: Arc<Leadership>,
     env: Env,
+    /// See [`RaftConfig::counts_from_clock`](super::RaftConfig::counts_from_clock).
+    counts_from_clock: bool,
 }
 
 impl RaftRegistry {
@@ -75,6 +77,7 @@ impl RaftRegistry {
         history: RevisionHistory,
         leader: Arc<LeaderService>,
         changer: Arc<MembershipChanger>,
+        counts_from_clock: bool,
     ) -> Self {
         Self {
             router,
@@ -86,6 +89,7 @@ impl RaftRegistry {
             log: handles.log.clone(),
             leadership: handles.leadership.clone(),
             env: handles.env.clone(),
+            counts_from_clock,
         }
     }
 }
@@ -277,7 +281,13 @@ impl RaftRegistry {
         options: &CommandOptions,
     ) -> Option<Proposal> {
         let write = Write::new(commands, options.by.as_ref(), options.epoch.clone());
-        Proposal::encode(&Write { defers_release, ..write }.into(), self.view.cluster_version())
+
+        // Any write may be the cluster's first, until this node has applied one (protocol C11).
+        let may_be_first = self.counts_from_clock && self.view.now().table.revision() == 0;
+        let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
+
+        let write = Write { first_revision, defers_release, ..write };
+        Proposal::encode(&write.into(), self.view.cluster_version())
     }
 
     /// Returns a reply about leases that were alive at this revision. The revision serves as their

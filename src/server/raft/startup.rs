@@ -312,8 +312,14 @@ fn build_parts(
     );
     let leader = Arc::new(LeaderService::new(handles, admission, reads, changer.clone()));
 
-    let registry =
-        RaftRegistry::new(handles, router.clone(), history, leader.clone(), changer.clone());
+    let registry = RaftRegistry::new(
+        handles,
+        router.clone(),
+        history,
+        leader.clone(),
+        changer.clone(),
+        config.counts_from_clock,
+    );
     Parts { router, health, changer, disks, leader, registry: Arc::new(registry) }
 }
 

@@ -250,6 +250,9 @@ impl StateMachine {
         for stored in memberships {
             self.membership.send_modify(|membership| Arc::make_mut(membership).follow(stored));
         }
+        if let Some(revision) = events.first_revision {
+            self.events.begin_at(revision + 1);
+        }
         self.publish();
 
         // Watchers and lease timers learn of a change only once a read would show it.

@@ -255,11 +255,7 @@ impl Service {
     }
 
     /// Returns the highest `r` or `w` that can succeed, if the registry knows that.
-    pub fn quorum_max(
-        &self,
-        caller: &Principal,
-        mode: Mode,
-    ) -> Result<Option<usize>, Forbidden> {
+    pub fn quorum_max(&self, caller: &Principal, mode: Mode) -> Result<Option<usize>, Forbidden> {
         caller.check_known()?;
         Ok(self.registry(mode).quorum_max())
     }

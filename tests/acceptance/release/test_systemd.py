@@ -289,10 +289,10 @@ class Package(unittest.TestCase):
         set_aside, restore = documented_commands("install.md", "When two of the three")
         for machine in (self.db2, self.db3):
             machine.shell(set_aside)
-        printed = self.db1.shell(set_aside + restore.replace("--from /var/lib/quorate-old", source))
+        printed = self.db1.shell(set_aside + restore.replace("--from /var/lib/quorate-old", f"{source} --wait 0s"))
         cluster = re.search(r"of the new cluster (\w+)", printed)[1]
         for machine in self.machines:
-            machine.shell(f"echo QUORATE_CLUSTER_ID={cluster} >> {SERVER_SETTINGS}; systemctl start quorate")
+            machine.shell(f"sed -i /^QUORATE_CLUSTER_ID=/d {SERVER_SETTINGS}; systemctl start quorate")
             machine.shell("rm -r /var/lib/quorate-old")
         status = json.loads(self.db3.quorate("cluster --json"))
         self.assertEqual((status["cluster"], len(status["nodes"])), (cluster, 3))
@@ -305,6 +305,9 @@ class Package(unittest.TestCase):
 
     def test_the_restore_recipe_works_on_a_mount_point_with_a_backup(self):
         self.db1.quorate("backup table.backup")
+        for machine in self.machines:
+            machine.shell("systemctl stop quorate; rm -r /var/lib/quorate/*; systemctl start --no-block quorate")
+        until("the servers stay empty", lambda: "has been in the cluster" in self.db1.shell("journalctl -u quorate"))
         self.restore("table.backup")
 
     def test_a_purge_stops_the_server_and_keeps_its_data_and_keys(self):

@@ -1,21 +1,22 @@
 //! Backs up a running cluster and restores a new cluster from the file, with real processes.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_server::internals::raft::SNAPSHOT_VERSION;
 use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
+use test_support::stream::Stream;
 use test_support::{skipped, temporary};
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let file = file.to_str().unwrap();
     let data = data.to_str().unwrap();
-    quorate(&[&["restore", file, "--data", data, "--name", "node-1"][..], more].concat())
+    quorate(&[&["restore", file, "--data", data, "--name", "node-1", "--wait=0s"], more].concat())
 }
 
 fn take(nodes: &Nodes, at: usize, file: &Path) {
@@ -188,29 +189,80 @@ fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
 }
 
 #[test]
-fn restore_names_the_leases_to_wait_for_and_the_risk_of_not_waiting() {
+fn no_server_can_start_until_the_restore_has_waited_for_the_longest_leased_name() {
     let nodes = Nodes::start(1, &[]);
     let create = |method: &str, path: &str, body: &str| {
         let response = http(nodes.http_port(0), method, &format!("/v1/cp/{path}"), body).unwrap();
         assert_eq!(response.status, 201, "{response:?}");
     };
-    for number in 0..6 {
-        create("POST", "leases", &format!(r#"{{"lease":"short-{number}","ttl_ms":600000}}"#));
-    }
-    create("POST", "leases", r#"{"lease":"daily","ttl_ms":86400000}"#);
-    create("PUT", "names/report", r#"{"owner":"host-7","lease":"daily"}"#);
     let dir = temporary();
     let file = dir.path().join("backup");
-    take(&nodes, 0, &file);
+    let data = dir.path().join("data");
+    let assert_waits = |expected: &[&str]| {
+        take(&nodes, 0, &file);
+        let mut command = Command::new(quorate_path());
+        command.arg("restore").arg(&file).arg("--data").arg(&data).stdout(Stdio::piped());
+        let mut restore = command.spawn().unwrap();
+        let mut lines = BufReader::new(restore.stdout.take().unwrap()).lines();
+        for text in expected {
+            assert!(lines.any(|line| line.unwrap().contains(text)), "{text}");
+        }
+        restore.kill().unwrap();
+        restore.wait().unwrap();
 
-    let printed = String::from_utf8(restore(&file, &dir.path().join("data"), &[]).stdout).unwrap();
-    for expected in [
-        "(86400 s in this table)",
-        "may grant a name while its old holder is still working",
-        "5 of 7",
-        "  lease daily: ttl 86400 s, name report owned by host-7\n  lease short-0: ttl 600 s\n",
-    ] {
-        assert!(printed.contains(expected), "{printed}");
+        let serve = quorate(&["serve", "--data", data.to_str().unwrap()]);
+        assert!(stderr(&serve).contains("`quorate restore` again"), "{}", stderr(&serve));
+    };
+
+    create("POST", "leases", r#"{"lease":"daily","ttl_ms":86400000}"#);
+    create("PUT", "groups/web/members/a", r#"{"lease":"daily"}"#);
+    assert_waits(&["waiting 60 s"]);
+
+    create("POST", "leases", r#"{"lease":"long","ttl_ms":70000}"#);
+    create("PUT", "names/report", r#"{"owner":"host-7","lease":"long"}"#);
+    assert_waits(&["waiting 70 s", "  lease long: ttl 70 s, name report owned by host-7"]);
+}
+
+#[test]
+fn c11_an_empty_cluster_neither_repeats_fencing_tokens_nor_replaces_the_backup_of_a_lost_one() {
+    let dir = temporary();
+    let file = dir.path().join("nightly.backup");
+    let lost = Nodes::start(1, &[]);
+    let last = ["a", "b"].map(|name| token(lost.http_port(0), name, "o"))[1];
+    take(&lost, 0, &file);
+    take(&lost, 0, &file);
+    let good = std::fs::read(&file).unwrap();
+    let cluster = super::cluster_id::cluster_id(&lost);
+    drop(lost);
+
+    let empty = Nodes::start(3, &[]);
+    let next = token(empty.http_port(1), "a", "o");
+    assert!(last < next && next < 1 << 53, "{last}, then {next}");
+
+    http(empty.http_port(0), "PUT", "/v1/ap/names/a", r#"{"owner":"o"}"#).unwrap();
+    let endpoint = format!("http://127.0.0.1:{}", empty.http_port(0));
+    let notes = stderr(&quorate(&["backup", file.to_str().unwrap(), "--endpoints", &endpoint]));
+    let kept = format!("nightly.backup.{cluster}-{last}");
+    assert!(notes.contains(&kept) && notes.contains("ap is not stored"), "{notes}");
+    assert_eq!(std::fs::read(dir.path().join(kept)).unwrap(), good);
+    assert_eq!(test_support::nodes::listing(dir.path()).len(), 2);
+}
+
+#[tokio::test]
+async fn c11_a_watch_from_before_the_first_write_gets_that_write() {
+    let nodes = Nodes::start(1, &[]);
+    let address = SocketAddr::from(([127, 0, 0, 1], nodes.http_port(0)));
+    let open = Stream::open(address, "/v1/cp/watch?name=a", &[]).await;
+    let first = token(nodes.http_port(0), "a", "o");
+    let resumed = Stream::open(address, "/v1/cp/watch?name=a&since=0", &[]).await;
+
+    for mut stream in [open, resumed] {
+        let mut event = stream.next().await.unwrap();
+        while event.event == "progress" {
+            event = stream.next().await.unwrap();
+        }
+        assert_eq!(event.event, "change");
+        assert!(event.data.to_string().contains(&first.to_string()));
     }
 }
 

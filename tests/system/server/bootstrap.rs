@@ -137,6 +137,7 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     let peer = format!("127.0.0.1:{}", revived.ports[0].1);
     let args = [
         "restore",
+        "--wait=0s",
         "--from",
         from.to_str().unwrap(),
         "--data",
@@ -174,6 +175,7 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     });
     let done = quorate(&[
         "restore",
+        "--wait=0s",
         "--from",
         from.to_str().unwrap(),
         "--data",
@@ -187,8 +189,14 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
         fs::write(nodes.data(at).join(file), "damaged").unwrap();
         let from = nodes.data(at);
         let data = format!("{}-{file}", data.display());
-        let error =
-            stderr(&quorate(&["restore", "--from", from.to_str().unwrap(), "--data", &data]));
+        let error = stderr(&quorate(&[
+            "restore",
+            "--wait=0s",
+            "--from",
+            from.to_str().unwrap(),
+            "--data",
+            &data,
+        ]));
         assert!(error.contains("or restore a backup") && !error.contains("--replace"), "{error}");
     }
 }
@@ -207,7 +215,7 @@ fn a_restore_from_a_directory_without_a_cluster_says_so() {
         (nodes.data(0).join("identity.json"), "Not a directory"),
     ] {
         let [from, data] = [&from, &target].map(|path| path.to_str().unwrap());
-        let error = stderr(&quorate(&["restore", "--from", from, "--data", data]));
+        let error = stderr(&quorate(&["restore", "--wait=0s", "--from", from, "--data", data]));
         assert!(error.contains(from) && error.contains(reason), "{error}");
     }
 }

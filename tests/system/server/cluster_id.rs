@@ -181,3 +181,31 @@ fn the_cluster_command_does_not_wait_for_endpoints_that_are_down() {
     );
     assert_eq!(stderr(&output).matches("could not check").count(), 2, "{}", stderr(&output));
 }
+
+#[test]
+fn t4_servers_that_have_recorded_their_cluster_never_bootstrap_another_one() {
+    for servers in [1, 3] {
+        let dir = temporary();
+        let file = |id: &str| dir.path().join(id).display().to_string();
+        let mut nodes = Nodes::start(servers, &["--cluster-id-file", &file("{id}")]);
+        let lost = cluster_id(&nodes);
+        assert_eq!(fs::read_to_string(file("1")).unwrap().trim(), lost);
+
+        nodes.kill_all();
+        for at in 0..servers {
+            fs::remove_dir_all(nodes.data(at)).unwrap();
+            nodes.restart(at);
+        }
+        let reason = format!("has been in the cluster {lost}");
+        until("the server says why it waits", || nodes.log(0).contains(&reason));
+
+        // This is the advice for a new, empty cluster.
+        nodes.kill_all();
+        for at in 0..servers {
+            fs::remove_file(file(&(at + 1).to_string())).unwrap();
+            nodes.restart(at);
+        }
+        nodes.wait_ready(0);
+        assert_eq!(fs::read_to_string(file("1")).unwrap().trim(), cluster_id(&nodes));
+    }
+}

@@ -43,7 +43,12 @@ fn failure(nodes: &mut Nodes, at: usize) -> String {
 /// Returns the command that restores a backup into the directory of the first server.
 fn restore(backup: &Path, nodes: &Nodes) -> Command {
     let mut command = Command::new(quorate_path());
-    command.arg("restore").arg(backup).arg("--data").arg(nodes.data(0)).stdout(Stdio::null());
+    command
+        .args(["restore", "--wait=0s"])
+        .arg(backup)
+        .arg("--data")
+        .arg(nodes.data(0))
+        .stdout(Stdio::null());
     command.args(["--name=node-1", &format!("--peer=127.0.0.1:{}", nodes.ports[0].1)]);
     command
 }
@@ -117,7 +122,7 @@ fn s6_an_error_of_the_operating_system_is_not_called_damage() {
         assert_harmless(&failure(&mut nodes, 0), "chown");
         if name != "ap" {
             let mut restore = Command::new(quorate_path());
-            restore.args(["restore", "--from"]).arg(nodes.data(0));
+            restore.args(["restore", "--wait=0s", "--from"]).arg(nodes.data(0));
             restore.arg("--data").arg(nodes.data(1));
             assert_harmless(&stderr(&obeying_permissions(&mut restore).output().unwrap()), "chown");
         }

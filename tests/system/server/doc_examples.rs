@@ -188,6 +188,7 @@ impl Run {
             .current_dir(self.dir.path())
             .env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()))
             .env("QUORATE_DEV_PORT", self.port.to_string())
+            .env("QUORATE_RESTORE_WAIT", "1ms")
             .env_remove("QUORATE_ENDPOINTS")
             .env("QUORATE_CONSUL", format!("127.0.0.1:{}", self.agent_ports[0]))
             .env("QUORATE_DNS", format!("127.0.0.1:{}", self.agent_ports[1]))

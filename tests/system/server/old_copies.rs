@@ -164,6 +164,7 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     let data = revived.data(0);
     let done = quorate(&[
         "restore",
+        "--wait=0s",
         "--from",
         from.to_str().unwrap(),
         "--data",

@@ -19,17 +19,28 @@ async fn a17_of_two_updates_through_different_servers_the_second_stays() {
         for number in 0..334 {
             let member = format!("member-{number}");
             let [here, there] = [number, number + 1].map(|at| &clients[at % 3]);
-            here.with_acks(3).join(&group, &member).meta(meta("up")).send().await.unwrap();
+            here.with_acks(3)
+                .join(group.as_str(), member.as_str())
+                .meta(meta("up"))
+                .send()
+                .await
+                .unwrap();
 
             match first {
-                Some(state) => drop(here.join(&group, &member).meta(meta(state)).send().await.unwrap()),
-                None => drop(here.leave(&group, &member, None).await.unwrap()),
+                Some(state) => drop(
+                    here.join(group.as_str(), member.as_str())
+                        .meta(meta(state))
+                        .send()
+                        .await
+                        .unwrap(),
+                ),
+                None => drop(here.leave(group.as_str(), member.as_str(), None).await.unwrap()),
             }
-            there.join(&group, &member).meta(meta(second)).send().await.unwrap();
+            there.join(group.as_str(), member.as_str()).meta(meta(second)).send().await.unwrap();
         }
 
         let reader = clients[0].with_consistency(Consistency::Quorum(3));
-        let members = reader.all_members(&group).await.unwrap();
+        let members = reader.all_members(group.as_str()).await.unwrap();
         let kept = members.items.iter().filter(|member| member.meta == meta(second)).count();
         assert_eq!(kept, 334, "{first:?}, and then {second}");
     }

@@ -100,7 +100,7 @@ fn v2_the_data_directory_of_an_unsupported_version_is_rejected_unchanged() {
         assert!(nodes.last_log_line(0).ends_with(advice), "{}", nodes.log(0));
 
         let [from, to] = [&data, &nodes.data(1)].map(|dir| dir.display().to_string());
-        let error = stderr(&quorate(&["restore", "--from", &from, "--data", &to]));
+        let error = stderr(&quorate(&["restore", "--wait=0s", "--from", &from, "--data", &to]));
         assert!(error.contains("run this command with release 0.5.0"), "{error}");
         assert!(files(&data) == before, "the directory of {} has changed", release.display());
     }
@@ -114,7 +114,8 @@ fn the_backup_of_each_release_is_restored() {
             let data = data.to_str().unwrap();
             // This machine's clock may be behind the backup.
             let flags = ["--data", data, "--name", "node-1", "--revision-above", "1000"];
-            let done = quorate(&[&["restore", file.to_str().unwrap()], &flags[..]].concat());
+            let done =
+                quorate(&[&["restore", "--wait=0s", file.to_str().unwrap()], &flags[..]].concat());
             assert!(done.status.success(), "{}", stderr(&done));
         });
     }

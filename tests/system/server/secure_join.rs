@@ -159,7 +159,7 @@ fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token()
     let done = secured.by("boss", &urls, &["backup", &file]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     assert!(String::from_utf8_lossy(&done.stdout).contains("at revision "), "{done:?}");
-    let done = quorate(&["restore", &file, "--data", &secured.file("restored")]);
+    let done = quorate(&["restore", "--wait=0s", &file, "--data", &secured.file("restored")]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     fs::remove_file(&file).unwrap();
     for (who, message) in [("clerk", "forbidden"), ("nobody", "unauthorized")] {

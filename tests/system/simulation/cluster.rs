@@ -224,6 +224,7 @@ impl Cluster {
             self.initial_members
         );
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
+        config.counts_from_one = true;
         (self.configure)(&mut config);
         configure(&mut config);
         let member = node.member();

@@ -20,7 +20,8 @@ if [ -e /etc/quorate/cluster.key ]; then
     fail "this machine is already set up. To renew its certificate, see \"Renewing the" \
         "certificates\" in /usr/share/doc/quorate/docs/operations/install.md. To replace its" \
         "secrets and settings, stop the server, and delete /etc/quorate/cluster.key. For another" \
-        "cluster, also move its data away, and delete QUORATE_CLUSTER_ID in /etc/quorate.env"
+        "cluster, also move its data away, and delete /var/lib/quorate-cluster/id and any" \
+        "QUORATE_CLUSTER_ID in /etc/quorate.env"
 fi
 ! systemctl is-active --quiet quorate ||
     fail "a server is already running here: stop it first, with: systemctl stop quorate"

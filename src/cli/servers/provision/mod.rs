@@ -306,8 +306,8 @@ fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
         );
         println!(
             "To add a server, copy its directory to it, and run the script `install` there as \
-             root. Then, in /etc/quorate.env on the older machines, add it to QUORATE_SEEDS, set \
-             QUORATE_CLUSTER_ID, and delete any QUORATE_BOOTSTRAP_EXPECT."
+             root. Then, in /etc/quorate.env on the older machines, add it to QUORATE_SEEDS, and \
+             delete any QUORATE_BOOTSTRAP_EXPECT."
         );
         return;
     }
@@ -316,8 +316,4 @@ fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
         println!("With fewer than {TOLERANT_SERVERS_MIN} servers, cp stops if any of them fails.");
     }
     println!("Copy each directory to its machine, and run its script `install` there as root.");
-    println!(
-        "Then add the id from `{dir}/admin cluster` to /etc/quorate.env on each machine, as \
-         QUORATE_CLUSTER_ID, so that servers with empty disks never bootstrap a second cluster."
-    );
 }

@@ -150,7 +150,8 @@ impl Quorate {
 
     /// Returns the arguments that all nodes have in common. `seeds` has the peer address of each.
     fn serve_args(&self, seeds: &[String]) -> Vec<String> {
-        let mut args = vec!["serve".to_owned(), "--exit-with-stdin".to_owned()];
+        let mut args =
+            ["serve", "--exit-with-stdin", "--count-from-one"].map(str::to_owned).to_vec();
 
         // The seeds include every node, so there is no existing cluster to wait for.
         args.extend(["--found-after-ms".to_owned(), "0".to_owned()]);

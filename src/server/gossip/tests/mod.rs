@@ -34,7 +34,7 @@ async fn a_single_node_serves_immediately() {
 
     let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
     let failure = node.registry.execute(register("x", "o"), &call).await.unwrap_err();
-    assert_eq!(failure, CommandFailure::Unknown(FailureReason::NoQuorum));
+    assert_eq!(failure, crate::registry::CommandFailure::Unknown(FailureReason::NoQuorum));
     let reply = node.registry.execute(register("x", "o"), &CommandOptions::new(soon())).await;
     assert_eq!(reply.unwrap().provenance.peers, Some((0, 1)));
     node.stop().await;

@@ -135,6 +135,7 @@ impl CpuScheduler {
             }
 
             // The new round has its whole budget, so waiters can get turns again.
+            #[allow(clippy::disallowed_methods, reason = "in the simulation, no round ever ends")]
             let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
             let mut state = self.state();
             state.cpu_time = cpu_time.try_into().unwrap_or_default();

@@ -82,7 +82,7 @@ impl WatchSource {
     /// Watches the changes after this revision. Fails if they have been compacted, which means that
     /// the history has dropped them.
     pub fn watch_after(&self, revision: u64, filter: Filter) -> Result<RaftWatch, WatchFailure> {
-        let next = revision.saturating_add(1);
+        let next = self.feed.renumber(revision.saturating_add(1));
         if next < self.oldest_kept() {
             return Err(self.compacted_failure());
         }

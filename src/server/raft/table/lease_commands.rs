@@ -259,9 +259,12 @@ impl Table {
         self.leases.oldest_first().map(|lease| lease.facts())
     }
 
-    /// Returns the ids of the live leases with the longest TTLs, longest first.
+    /// Returns the ids of the live leases that have names and the longest TTLs, longest first.
     pub fn longest_leases(&self, count: usize) -> Vec<LeaseId> {
-        let mut leases = self.leases().collect::<Vec<_>>();
+        let has_name = |lease: &LeaseFacts| {
+            self.leases.keys(lease.number, None).any(|key| matches!(key, Key::Name(_)))
+        };
+        let mut leases = self.leases().filter(has_name).collect::<Vec<_>>();
         leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
         leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
     }

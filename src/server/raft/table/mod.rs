@@ -57,6 +57,9 @@ pub use sections::{Row, Section, TableBuilder};
 
 /// The highest revision of a valid table, so that later revisions cannot overflow.
 const REVISION_MAX: u64 = 1 << 63;
+/// The greatest revision that a new cluster continues from. Many JSON parsers use doubles, which
+/// are exact up to 2^53. This limit leaves room for 7 * 10^12 further changes.
+pub const FIRST_REVISION_MAX: u64 = 9_000_000_000_000_000;
 
 /// Debug builds check the whole table only up to this number of entries and leases.
 const CHECKED_LEN_MAX: usize = 512;
@@ -125,6 +128,8 @@ impl Grant {
 /// The output of applied log commands, in order, for watchers and for the lease timers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Events {
+    /// The revision to which an unchanged table has skipped, before the first change set.
+    pub first_revision: Option<u64>,
     /// One set for each revision, without gaps. A set is empty if no entry changed.
     pub change_sets: Vec<ChangeSet>,
     pub leases: Vec<LeaseEvent>,
@@ -189,6 +194,14 @@ impl Table {
         log_command: &LogCommand,
         events: &mut Events,
     ) -> Vec<CommandResult> {
+        // A new cluster must get past the fencing tokens of any cluster that it replaces.
+        if self.revision == 0
+            && let Some(first) = log_command.writes().iter().find_map(|write| write.first_revision)
+        {
+            self.skip_to(first.min(FIRST_REVISION_MAX));
+            events.first_revision = Some(self.revision);
+        }
+
         let revision_before = self.revision;
         let change_sets_before = events.change_sets.len();
 

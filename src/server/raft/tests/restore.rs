@@ -13,7 +13,7 @@ use crate::raft::storage::log::durable::Fdatasync;
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::table::{Events, Lease, Row, Table};
 use crate::tests::clusters::test_env;
-use crate::{RESTORED_REVISION_MAX, Source, restore};
+use crate::{FIRST_REVISION_MAX, Source, restore};
 
 /// Returns the TTL of each lease, in the order of their creation.
 fn ttls(table: &Table) -> Vec<u64> {
@@ -33,7 +33,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     let file = dir.path().join("backup");
     let data = dir.path().join("data");
     write(&file, table);
-    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
+    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None, &|_| {}).await.unwrap();
 
     // A restore puts the table into the snapshot of the new data directory.
     let store =
@@ -137,10 +137,11 @@ async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
     draft.write(&mut |piece| written.write_all(&piece)).unwrap();
 
     let data = dir.path().join("data");
-    let attempt = |above| restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above);
+    let attempt =
+        |above| restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above, &|_| {});
     assert!(attempt(None).await.unwrap_err().to_string().contains("clock is behind"));
 
     // Even the highest revision that may be given leaves a result that is exact as a double.
-    let highest = attempt(Some(RESTORED_REVISION_MAX)).await.unwrap().revision;
-    assert!((RESTORED_REVISION_MAX..1 << 53).contains(&highest));
+    let highest = attempt(Some(FIRST_REVISION_MAX)).await.unwrap().revision;
+    assert!((FIRST_REVISION_MAX..1 << 53).contains(&highest));
 }

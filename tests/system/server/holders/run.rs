@@ -100,7 +100,13 @@ impl Run {
     }
 
     /// Starts a worker that uses this number as its owner, and knows only these HTTP ports.
-    pub fn launch_as(&mut self, number: usize, program: Program, settings: Settings, servers: &[u16]) {
+    pub fn launch_as(
+        &mut self,
+        number: usize,
+        program: Program,
+        settings: Settings,
+        servers: &[u16],
+    ) {
         let network = Network::to(servers);
         // The simulated network would be the bottleneck of a large group.
         let is_direct = matches!(self.role, Role::Crowd | Role::Reader);

@@ -19,6 +19,7 @@
 //! The file is untrusted input, so every length is checked against the available data before it is
 //! used.
 
+use std::io::Read;
 use std::path::Path;
 use std::{fmt, io};
 
@@ -140,6 +141,16 @@ pub fn read(path: &Path) -> Result<(BackupHeader, Table), BackupError> {
     let content = &bytes[bytes.len() - header.len as usize..];
     let table = decode_table(&header, content).map_err(|defect| defect.into_error(file()))?;
     Ok((header, table))
+}
+
+impl BackupHeader {
+    /// Reads the header at the start of a file. Returns `None` if the file has no intact header.
+    pub fn read_from(file: impl io::Read) -> io::Result<Option<Self>> {
+        let mut start = Vec::new();
+        let len_max = MAGIC.len() + PREFIX_LEN + HEADER_LEN_MAX;
+        file.take(len_max as u64).read_to_end(&mut start)?;
+        Ok(read_header(&start).ok().flatten().map(|(header, _)| header))
+    }
 }
 
 /// Verifies the lengths and checksums of a whole file, and returns its header.

@@ -12,7 +12,9 @@ use quorate_server::internals::clusters::gossip::{
 };
 use quorate_server::internals::clusters::register;
 use quorate_server::internals::net::{Direction, InjectedFault};
-use quorate_server::internals::{CommandFailure, CommandOptions, QueryFailure, QueryOptions, Registry};
+use quorate_server::internals::{
+    CommandFailure, CommandOptions, QueryFailure, QueryOptions, Registry,
+};
 use test_kit::{text, variants};
 use tokio::time::Instant;
 
