@@ -191,8 +191,8 @@ pub(crate) async fn report_name_conflicts(
         for address in others.difference(&reported) {
             tracing::warn!(
                 %address,
-                "another machine also has the node name {name:?}, so proxies such as Traefik send \
-                 traffic to only one of the two: give each agent its own --node-name"
+                "another machine also has the node name {name:?}, so DNS resolves that name to \
+                 either machine: give each agent its own --node-name"
             );
         }
         metrics.node_name_conflicts.set(others.len() as i64);

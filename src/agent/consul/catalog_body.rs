@@ -5,6 +5,9 @@
 //! instances take much more memory than their members, so each member is decoded only while it is
 //! being written.
 //!
+//! Machines that were cloned from one image share a node name, and Traefik keeps only one instance
+//! for each node name and service id. A response therefore names such machines by their addresses.
+//!
 //! A critical instance has left its group, and is not listed. Only the lists of checks add the
 //! critical instances of this machine, which they take from the agent's own registrations.
 
@@ -19,7 +22,7 @@ use super::api::ConsulApi;
 use super::body::{JsonWriter, LazyArray, LazyObject, ResponseBody, TooLong};
 use super::catalog_query::{CatalogQuery, Listing};
 use super::shapes::{Shapes, checks_of, node_check};
-use crate::catalog::{CatalogMember, CheckSummary, Instance, TagSet};
+use crate::catalog::{CatalogMember, CheckSummary, Host, Instance, TagSet};
 use crate::config::Config;
 use crate::registrations::RegistrationTable;
 
@@ -30,6 +33,43 @@ struct Renderer<'a> {
     /// The members to show, in the order of the response.
     members: Vec<&'a CatalogMember>,
     shapes: Shapes<'a>,
+    names: NodeNames<'a>,
+}
+
+/// The node names in one response. They depend only on its members, and so change with its index.
+struct NodeNames<'a> {
+    /// The names that agents with different addresses have.
+    shared: BTreeSet<&'a str>,
+    /// The address of this machine, which keeps its name so that its programs find themselves.
+    own_address: Option<Host>,
+}
+
+impl<'a> NodeNames<'a> {
+    fn new(config: &'a Config, members: &'a [Arc<CatalogMember>]) -> Self {
+        let own_address = config.advertise.get();
+        let mut addresses = BTreeMap::new();
+        addresses.extend(own_address.as_ref().map(|own| (config.node_name.as_str(), own)));
+
+        let mut shared = BTreeSet::new();
+        for node in members.iter().filter_map(|member| member.node.as_deref()) {
+            if let Some(address) = &node.address
+                && *addresses.entry(&node.name).or_insert(address) != address
+            {
+                shared.insert(node.name.as_str());
+            }
+        }
+        Self { shared, own_address }
+    }
+
+    fn of<'m>(&self, member: &'m CatalogMember) -> Cow<'m, str> {
+        let name = member.node_name();
+        let address = member.node_address();
+        if self.shared.contains(&*name) && Some(address) != self.own_address.as_ref() {
+            Cow::Owned(address.to_string())
+        } else {
+            name
+        }
+    }
 }
 
 /// The response to `catalog/node`.
@@ -49,7 +89,9 @@ pub(super) fn write_body(
     writer: JsonWriter,
 ) -> Result<ResponseBody, TooLong> {
     let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index };
-    let renderer = Renderer { api, query, members: select(&api.config, query, members), shapes };
+    let names = NodeNames::new(&api.config, members);
+    let members = select(&api.config, query, members, &names);
+    let renderer = Renderer { api, query, members, shapes, names };
 
     match query.listing {
         Listing::Services => renderer.write_services(writer),
@@ -75,17 +117,18 @@ fn select<'a>(
     config: &Config,
     query: &CatalogQuery<'_>,
     members: &'a [Arc<CatalogMember>],
+    names: &NodeNames<'_>,
 ) -> Vec<&'a CatalogMember> {
     let mut selected = members.iter().map(Arc::as_ref).collect::<Vec<_>>();
     if let Listing::Node(node) = query.listing {
-        selected.retain(|member| member.node_name().eq_ignore_ascii_case(node));
+        selected.retain(|member| names.of(member).eq_ignore_ascii_case(node));
     }
 
     if let Some(near) = query.near {
         // A member that `quorate run` has added is known to be local only by its address.
         let address = if near == config.node_name { config.advertise.get() } else { None };
         selected.sort_by_cached_key(|member| {
-            let is_near = member.node_name() == near || Some(&member.host) == address.as_ref();
+            let is_near = names.of(member) == near || Some(&member.host) == address.as_ref();
             !is_near
         });
     }
@@ -96,7 +139,14 @@ fn select<'a>(
 impl Renderer<'_> {
     /// Decodes the instances that have the tags and the health that the query asks for.
     fn instances(&self) -> impl Iterator<Item = Instance> {
-        let tagged = self.members.iter().flat_map(|member| member.instances_with(&self.query.tags));
+        let tagged = self.members.iter().flat_map(|member| {
+            member.instances_with(&self.query.tags).map(|mut instance| {
+                if let Some(details) = &mut instance.details {
+                    details.node = self.names.of(member).into_owned();
+                }
+                instance
+            })
+        });
         tagged.filter(|instance| instance.is_passing() || !self.query.wants_passing)
     }
 
@@ -125,7 +175,7 @@ impl Renderer<'_> {
 
         let mut address_by_name = BTreeMap::new();
         for member in &self.members {
-            address_by_name.insert(member.node_name(), member.node_address());
+            address_by_name.insert(self.names.of(member), member.node_address());
         }
         if let Some(address) = &own_address {
             address_by_name.insert(Cow::from(&config.node_name), address);
@@ -141,7 +191,7 @@ impl Renderer<'_> {
     fn write_node(&self, name: &str, writer: JsonWriter) -> Result<ResponseBody, TooLong> {
         let config = &self.api.config;
         let node = match self.members.last() {
-            Some(member) => self.shapes.node(&member.node_name(), member.node_address()),
+            Some(member) => self.shapes.node(&self.names.of(member), member.node_address()),
             None if name == config.node_name => self.shapes.node(name, &config.own_address()),
             None => return writer.value(&Value::Null),
         };

@@ -119,7 +119,10 @@ impl<'a> Resolution<'a> {
         state.check_complete()?;
         let mut hosts = BTreeSet::new();
         for member in state.members_at(node) {
-            if member.node_name().eq_ignore_ascii_case(node) {
+            // The catalog names a machine by its address if another one has the same name.
+            if member.node_name().eq_ignore_ascii_case(node)
+                || member.node_address().to_string().eq_ignore_ascii_case(node)
+            {
                 hosts.insert(member.node_address().clone());
             }
         }

@@ -120,18 +120,20 @@ impl RegistrationFile {
 
         // The original of a copied file may still be in use. Two agents with the same lease would
         // delete each other's members.
-        if self.lock.is_none() || saved.origin != self.origin()? {
+        if self.lock.is_none() || self.origin()?.is_none_or(|origin| origin != saved.origin) {
             saved.leases.clear();
         }
         Ok(saved)
     }
 
     /// Identifies this boot of this machine and the lock file's inode, so that a copied file can be
-    /// detected.
-    fn origin(&self) -> io::Result<String> {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    /// detected. Returns `None` without a boot id, because a cloned disk has the same inodes.
+    fn origin(&self) -> io::Result<Option<String>> {
+        let Ok(boot) = fs::read_to_string("/proc/sys/kernel/random/boot_id") else {
+            return Ok(None);
+        };
         let lock = self.lock.as_ref().expect("the file is locked first").metadata()?;
-        Ok(format!("{}/{}/{}", boot.trim(), lock.dev(), lock.ino()))
+        Ok(Some(format!("{}/{}/{}", boot.trim(), lock.dev(), lock.ino())))
     }
 
     fn write(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> io::Result<()> {
@@ -146,7 +148,7 @@ impl RegistrationFile {
         }
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new_path)?;
 
-        let saved = SavedRegistrations { rows, leases, origin: self.origin()? };
+        let saved = SavedRegistrations { rows, leases, origin: self.origin()?.unwrap_or_default() };
         file.write_all(&serde_json::to_vec(&saved)?)?;
         file.sync_all()?;
 

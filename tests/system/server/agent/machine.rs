@@ -51,7 +51,7 @@ fn a_failing_check_of_the_machine_outlasts_its_access_token() {
 }
 
 #[test]
-fn two_machines_with_one_node_name_are_reported() {
+fn two_machines_with_one_node_name_are_distinguished_and_reported() {
     let nodes = Nodes::start(1, &[]);
     let agents = ["10.0.0.1", "10.0.0.2"].map(|address| {
         let agent =
@@ -64,6 +64,18 @@ fn two_machines_with_one_node_name_are_reported() {
             agent.metric("node_name_conflicts") == Some(1) && agent.log().contains("--node-name")
         });
     }
+
+    // Traefik keeps one instance for each node name and service id.
+    let observer = Agent::start(&[nodes.http_port(0)], &[]);
+    observer.wait_members("web", &["web", "web"]);
+    for (agent, expected) in [(&observer, "10.0.0.1"), (&agents[0], "ubuntu")] {
+        let health = agent.get("/v1/health/service/web").json();
+        assert_eq!([0, 1].map(|at| &health[at]["Node"]["Node"]), [expected, "10.0.0.2"]);
+        assert!(agent.get("/v1/catalog/nodes").body.contains(r#""Node":"10.0.0.2""#));
+        assert_eq!(agent.get("/v1/catalog/node/10.0.0.2").json()["Services"]["web"]["Port"], 80);
+        assert_eq!(agent.records("10.0.0.2.node.quorate", RecordType::A), ["10.0.0.2"]);
+    }
+
     agents[1].put("service/deregister/web", &Value::Null);
     until("it is over", || agents[0].metric("node_name_conflicts") == Some(0));
 }

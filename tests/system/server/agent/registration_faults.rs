@@ -345,13 +345,51 @@ fn a_service_is_suspended_while_its_access_token_is_rejected() {
     health.wait_for_more_requests(12);
 }
 
+/// Starts an agent in a mount namespace of its own, after `mount` with these arguments.
+#[cfg(target_os = "linux")]
+fn start_after_mount(mount: &str, port: u16, flags: &[&str]) -> Option<Agent> {
+    let unshare = ["--user", "--map-root-user", "--mount"];
+    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+        test_support::skipped("this user may not create a mount namespace");
+        return None;
+    }
+    let plain = command(&[port], flags);
+    let mut confined = Command::new("unshare");
+    confined.args(unshare).args(["sh", "-c", &format!(r#"mount {mount} && exec "$0" "$@""#)]);
+    confined.arg(plain.get_program()).args(plain.get_args());
+    Some(Agent::spawn(confined.args(["--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0"])))
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_unit_shows_the_boot_id_and_an_agent_without_one_resumes_no_lease() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let flags = ["--registrations", file.to_str().unwrap()];
+    let start = || start_after_mount("-t tmpfs none /proc/sys/kernel/random", port, &flags);
+
+    let Some(original) = start() else { return };
+    original.put("service/register", &web("a", 80, json!({})));
+    original.wait_members("web", &["a"]);
+    let before = leases(port, "cp");
+    until("it is saved", || fs::read_to_string(&file).unwrap().contains(&before[0].to_string()));
+    drop(original);
+
+    // On a cloned disk, the file has the same device and inode too.
+    let clone = start().unwrap();
+    clone.put("service/register", &web("b", 81, json!({})));
+    clone.wait_members("web", &["a", "b"]);
+    assert_ne!(leases(port, "cp")[1], before[0]);
+
+    let unit = fs::read_to_string(root().join("deploy/quorate-agent.service")).unwrap();
+    assert!(!unit.contains("\nProcSubset="));
+}
+
 #[test]
 #[cfg(target_os = "linux")]
 fn an_agent_serves_from_a_read_only_file_system() {
-    let unshare = ["--user", "--map-root-user", "--mount"];
-    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
-        return test_support::skipped("this user may not create a mount namespace");
-    }
     let dir = temporary();
     let file = dir.path().join("registrations");
     let flags = ["--registrations", file.to_str().unwrap()];
@@ -362,12 +400,8 @@ fn an_agent_serves_from_a_read_only_file_system() {
     fs::write(file.with_extension("new"), "").unwrap();
 
     for _with_and_without_the_lock_file in 0..2 {
-        let plain = command(&[nodes.http_port(0)], &flags);
-        let mut confined = Command::new("unshare");
-        confined.args(unshare).args(["sh", "-c", r#"mount -o bind,ro "$0" "$0" && exec "$@""#]);
-        confined.arg(dir.path()).arg(plain.get_program()).args(plain.get_args());
-        let agent =
-            Agent::spawn(confined.args(["--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0"]));
+        let mount = format!("-o bind,ro '{0}' '{0}'", dir.path().display());
+        let Some(agent) = start_after_mount(&mount, nodes.http_port(0), &flags) else { return };
         agent.wait_members("web", &["a"]);
         assert_eq!(agent.records("web.service.quorate", RecordType::A), ["10.0.0.1"]);
         assert_eq!(agent.metric("registrations"), Some(1));
