@@ -91,6 +91,8 @@ pub(crate) struct Admission {
     row: Mutex<EvictableRow>,
     /// Ends the task that serves the connection.
     closing: Arc<Notify>,
+    /// Ends a blocking query, because the client has closed its side of the connection.
+    pub end_of_input: Notify,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -201,7 +203,15 @@ impl Connections {
         let id = self.tables().evictable.insert(group, WEIGHT, accepted_ms, closing.clone());
 
         let row = Mutex::new(EvictableRow { id, activity });
-        Admission { connections: self.clone(), source, accepted_ms, row, closing, _permit: permit }
+        Admission {
+            connections: self.clone(),
+            source,
+            accepted_ms,
+            row,
+            closing,
+            end_of_input: Notify::new(),
+            _permit: permit,
+        }
     }
 
     /// Takes a free permit, or else evicts a connection and waits for its permit.

@@ -156,7 +156,7 @@ pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) 
         None => ("Node Maintenance Mode", "node"),
     };
     let notes = match reason {
-        Some(reason) => reason.to_owned(),
+        Some(reason) => reason[..reason.floor_char_boundary(OUTPUT_LEN_MAX)].to_owned(),
         None => format!("This {subject} is in maintenance. No reason was given."),
     };
 

@@ -12,6 +12,7 @@
 //! - [`services`], [`catalog_query`], [`coalescing`]: queries of the agent's copy
 //! - [`catalog_body`], [`shapes`]: the JSON of their responses
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
+//! - [`reports`]: heartbeats with a long or malformed output
 //! - [`definition_files`], [`loader`]: registrations from `--config-dir` (protocol G9)
 //! - [`key`], [`writes`]: keys, as names at the servers (protocol G2)
 //! - [`reads`], [`key_reader`], [`lists`]: plain and blocking reads of keys (protocol G3)
@@ -35,6 +36,7 @@ mod loader;
 mod local;
 mod reads;
 mod register;
+mod reports;
 mod request;
 mod response;
 mod routes;

@@ -15,7 +15,8 @@ use serde_json::Value;
 use super::api::ConsulApi;
 use super::definitions::{maintenance_check, read_separate_check, read_service, read_status};
 use super::fields::BodyFields;
-use super::request::{ConsulRequest, PathRest};
+use super::reports::salvage;
+use super::request::{BODY_LEN_MAX, ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, empty};
 use crate::catalog::Host;
 use crate::config::Config;
@@ -162,17 +163,14 @@ pub(super) async fn heartbeat(
     id: &str,
     status: Option<HealthStatus>,
 ) -> Result<HttpResponse, ApiError> {
-    request.allow(&["note"])?;
     let (status, output) = match status {
         Some(status) => (status, request.get("note").unwrap_or_default().to_owned()),
-        None => {
-            let mut fields = BodyFields::parse(&request.body)?;
-            let status = read_status(&fields.take_or_default::<String>("Status")?)?;
-            let output = fields.take_or_default("Output")?;
-            fields.finish()?;
-            (status, output)
-        }
+        None => read_update(&request.body)?,
     };
+    // A failure counts even if an `&` in its note looks like the start of another parameter.
+    if status == HealthStatus::Passing {
+        request.allow(&["note"])?;
+    }
 
     let result = change_existing(api, request, |table, requester| {
         table.heartbeat(requester, id, status, &output)
@@ -183,6 +181,21 @@ pub(super) async fn heartbeat(
         Ok(()) | Err(RegistrationError::Unsaved(_)) => Ok(empty(200)),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Reads the status and the output from the body of `check/update`. A body that reports a failure
+/// is never rejected, and neither is one that was shortened.
+fn read_update(body: &[u8]) -> Result<(HealthStatus, String), ApiError> {
+    let parsed = BodyFields::parse(body).and_then(|mut fields| {
+        let status = read_status(&fields.take_or_default::<String>("Status")?)?;
+        let output = fields.take_or_default("Output")?;
+        fields.finish()?;
+        Ok((status, output))
+    });
+    parsed.or_else(|error| match salvage(body) {
+        Some((HealthStatus::Passing, _)) if body.len() < BODY_LEN_MAX => Err(error),
+        salvaged => salvaged.ok_or(error),
+    })
 }
 
 /// Handles `agent/service/maintenance/ID`.
@@ -209,9 +222,11 @@ async fn maintenance(
     request: &ConsulRequest,
     service_id: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
-    request.allow(&["enable", "reason"])?;
     let enables =
         request.boolean("enable")?.ok_or_else(|| ApiError::bad("Missing value for enable"))?;
+    if !enables {
+        request.allow(&["enable", "reason"])?;
+    }
     let reason = request.get("reason").filter(|reason| !reason.is_empty());
     let check = maintenance_check(service_id, reason);
 

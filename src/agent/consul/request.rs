@@ -34,12 +34,13 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::api::{ConsulApi, hash};
 use super::duration;
+use super::reports::{TAIL_LEN, is_report};
 use super::response::{ApiError, HttpResponse, empty, plain};
 use crate::config::Config;
 use crate::listener::{Activity, Admission};
 
 /// Maximum length of a body in bytes. A longer value cannot fit into an entry's metadata.
-const BODY_LEN_MAX: usize = 16 * 1024;
+pub(super) const BODY_LEN_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Consul's default and maximum wait times for a blocking query.
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
@@ -116,10 +117,19 @@ impl ConsulRequest {
         let (mut head, body) = request.into_parts();
         let admission = head.extensions.remove().expect("the connection adds its admission");
         check_host(&head, config)?;
-        check_url_len(&head.uri)?;
 
         let path = unquote(head.uri.path()).map_err(undecodable_url)?.into_owned();
-        let parameters = parse_parameters(head.uri.query().unwrap_or_default())?;
+        let query = head.uri.query().unwrap_or_default();
+        let parameters = if is_report(&path) {
+            // The connection has shortened the text, and this decoding never fails.
+            url::form_urlencoded::parse(query.as_bytes())
+                .into_owned()
+                .take(PARAMETERS_MAX)
+                .collect()
+        } else {
+            check_url_len(&head.uri)?;
+            parse_parameters(query)?
+        };
         let body = read_body(body, &path).await?;
         let accepted_types = head.headers.get(ACCEPT);
         let prefers_text =
@@ -294,10 +304,14 @@ impl ConsulRequest {
     ///
     /// Only a limited number of queries get a slot in which to block. A query that gets none, or
     /// loses its slot to another query, responds early. Consul's clients accept that and ask again,
-    /// whereas an error would end a `consul lock`.
+    /// whereas an error would end a `consul lock`. A query also responds early if its client has
+    /// closed its side of the connection, because the client may be gone.
     pub async fn block_until_deadline(&self, deadline: Instant) {
         if let Some(slot) = self.admission.take_blocking_slot() {
-            let _ = timeout_at(deadline, slot.hold()).await;
+            tokio::select! {
+                _ = timeout_at(deadline, slot.hold()) => {}
+                () = self.admission.end_of_input.notified() => {}
+            }
         } else {
             tracing::warn!(
                 "too many blocking queries: further ones return after 1 s; raise --memory"
@@ -392,7 +406,8 @@ fn bearer_token(authorization: &str) -> Option<&str> {
     if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim()) } else { None }
 }
 
-/// Reads a whole body, within the limits on its length and its time.
+/// Reads a body, within the limits on its length and its time. A report that is too long loses its
+/// middle instead of being rejected.
 async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
     let reading = async {
         // The chunks are copied, because each one would keep a whole read buffer alive.
@@ -401,10 +416,15 @@ async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
             let frame =
                 frame.map_err(|error| ApiError::bad(format!("cannot read the body: {error}")))?;
             let chunk = frame.into_data().unwrap_or_default();
-            if whole.len() + chunk.len() > BODY_LEN_MAX {
+            if whole.len() + chunk.len() > BODY_LEN_MAX && !is_report(path) {
                 return Err(body_too_large(path));
             }
+
             whole.extend_from_slice(&chunk);
+            if whole.len() > BODY_LEN_MAX {
+                whole.drain(BODY_LEN_MAX - TAIL_LEN..whole.len() - TAIL_LEN);
+                whole.shrink_to_fit();
+            }
         }
         Ok(Bytes::from(whole.into_boxed_slice()))
     };
@@ -419,9 +439,7 @@ fn body_too_large(path: &str) -> ApiError {
     if path.starts_with("/v1/kv") {
         return ApiError::too_large();
     }
-    let reason = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's output are \
-        kept anyway";
-    ApiError::new(413, reason)
+    ApiError::new(413, "the body is too large: send at most 16 KiB")
 }
 
 /// Redirects a path that has empty, `.` or `..` segments to its canonical form, as Consul does.

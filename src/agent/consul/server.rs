@@ -6,7 +6,11 @@
 //! hold memory without making progress: those that never send a request, and those that do not read
 //! a long response.
 
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
@@ -19,6 +23,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::tcp::ReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -26,6 +32,7 @@ use tower_service::Service;
 
 use super::api::ConsulApi;
 use super::body::SHORT_LEN_MAX;
+use super::reports::RequestLine;
 use super::response::ApiError;
 use super::routes;
 use crate::listener::{Activity, Admission, accept};
@@ -39,7 +46,7 @@ const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a request's first line and headers, in bytes.
 const HEAD_LEN_MAX: usize = 16 * 1024;
 
-/// Serves the API forever. A request is cancelled when its client disconnects.
+/// Serves the API forever.
 pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
     let api = Arc::new(api);
     let router = routes::router()
@@ -68,7 +75,7 @@ async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, router: 
     }
 }
 
-async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, router: &Router) {
+async fn serve_requests(mut stream: TcpStream, admission: &Arc<Admission>, router: &Router) {
     // hyper allocates its buffers immediately, so wait until the client has sent something.
     let _ = stream.readable().await;
 
@@ -76,15 +83,88 @@ async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, router: &
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_LEN_MAX)
+        // Tools like `nc` close their side after the request, and then read the response.
+        .half_close(true)
         .title_case_headers(true);
 
+    let (socket, writer) = stream.split();
+    let input = Input { socket, line: RequestLine::default(), filtered: Vec::new() };
+    let input = &SharedInput(Mutex::new(input));
+
     let service = service_fn(|mut request: Request<Incoming>| {
+        input.lock().line.has_ended = true;
         request.extensions_mut().insert(admission.clone());
-        // A router is always ready, so it needs no `poll_ready`.
-        router.clone().call(request)
+        async move {
+            // A router is always ready, so it needs no `poll_ready`.
+            let mut responding = pin!(router.clone().call(request));
+            let response = tokio::select! {
+                biased;
+                response = &mut responding => response,
+                () = input.wait_for_end() => {
+                    admission.end_of_input.notify_one();
+                    responding.await
+                }
+            };
+            input.lock().line = RequestLine::default();
+            response
+        }
     });
     // An error affects only this client, and hyper has already responded to it if possible.
-    let _ = http.serve_connection(TokioIo::new(stream), service).await;
+    let _ = http.serve_connection(TokioIo::new(tokio::io::join(input, writer)), service).await;
+}
+
+/// The receiving side of a connection, which hyper and the current request share.
+struct SharedInput<'a>(Mutex<Input<'a>>);
+
+struct Input<'a> {
+    socket: ReadHalf<'a>,
+    /// This filter is off from a request's head until its response, so it never changes a body.
+    line: RequestLine,
+    /// The output of `line` that hyper has not read yet.
+    filtered: Vec<u8>,
+}
+
+impl<'a> SharedInput<'a> {
+    fn lock(&self) -> MutexGuard<'_, Input<'a>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the client has closed its side, and hyper has read everything before that. hyper
+    /// reads in the same task, so this is polled again afterwards.
+    async fn wait_for_end(&self) {
+        poll_fn(|cx| match ready!(self.lock().socket.poll_peek(cx, &mut ReadBuf::new(&mut [0]))) {
+            Ok(0) | Err(_) => Poll::Ready(()),
+            Ok(_) => Poll::Pending,
+        })
+        .await;
+    }
+}
+
+impl AsyncRead for &SharedInput<'_> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Input { socket, line, filtered } = &mut *self.lock();
+        while filtered.is_empty() {
+            if line.has_ended {
+                return Pin::new(socket).poll_read(cx, buffer);
+            }
+
+            let mut chunk = [0; 1024];
+            let mut chunk = ReadBuf::new(&mut chunk);
+            ready!(Pin::new(&mut *socket).poll_read(cx, &mut chunk))?;
+            if chunk.filled().is_empty() {
+                break;
+            }
+            chunk.filled().iter().for_each(|&byte| line.filter(byte, filtered));
+        }
+
+        let len = filtered.len().min(buffer.remaining());
+        buffer.put_slice(filtered.drain(..len).as_slice());
+        Poll::Ready(Ok(()))
+    }
 }
 
 /// Counts responses and logs errors, because many programs show only the status.

@@ -149,6 +149,11 @@ impl<'a> EvictionPlan<'a> {
         let known_tokens = authorised.map(|row| &row.token).collect::<HashSet<_>>();
         let own_payer = Payer::of(self.row, &known_tokens);
 
+        // The maintenance of the machine costs nothing, and must drain even an agent that is full.
+        if self.row.cost == 0 && !self.row.is_provisional {
+            return Ok(());
+        }
+
         // A service must be able to register again even if the agent is full.
         if let Some(index) = self.old
             && Payer::of(&self.rows[index], &known_tokens) == own_payer

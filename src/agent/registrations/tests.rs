@@ -141,6 +141,21 @@ fn g6_no_id_is_evicted_if_it_has_a_check_from_a_file_or_for_a_provisional_regist
 }
 
 #[test]
+fn g6_a_machine_can_be_drained_while_the_quota_is_full() {
+    let mut table = small_table();
+    for (token, name) in [("team", "web"), ("other", "dbs")] {
+        let mut services = (1..).map(|port| service(&format!("{name}-{port}")));
+        services.find(|it| {
+            table.register_service(&verified(token), it.clone(), vec![], false).is_err()
+        });
+    }
+
+    let drain = check("drain", CheckKind::Maintenance, Critical, DefinitionSource::Request);
+    table.register_check(&verified("team"), None, drain).unwrap();
+    assert!(published(&table).is_empty());
+}
+
+#[test]
 fn g6_only_services_without_an_address_move_with_the_machine() {
     let config = Config::default();
     config.advertise.replace_detected([10, 0, 0, 1].into());

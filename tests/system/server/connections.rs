@@ -8,6 +8,8 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::until;
 
+use crate::agent::support::{index, node_and_agent};
+
 const SOON: Duration = Duration::from_secs(20);
 
 /// Sends all bytes before reading, and then half-closes the connection, like `nc -N`.
@@ -65,6 +67,20 @@ fn every_complete_request_gets_a_response() {
     assert!(
         exchange(nodes.http_port(0), &request("PUT /nowhere", &long)).contains("connection: close")
     );
+}
+
+#[test]
+fn the_agent_responds_after_a_half_close_and_ends_a_blocking_query_early() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    let unchanged = index(&agent.get("/v1/catalog/services"));
+    let requests = [
+        request("PUT /v1/kv/a", "?note=<a>"),
+        request("GET /v1/kv/a?raw", ""),
+        request(&format!("GET /v1/catalog/services?index={unchanged}"), ""),
+    ];
+    let responses = exchange(agent.consul.port(), &requests.concat());
+    assert_eq!(responses.matches("HTTP/1.1 200").count(), 3, "{responses}");
+    assert!(responses.contains("?note=<a>"), "{responses}");
 }
 
 #[test]

@@ -101,6 +101,41 @@ fn a_service_is_a_member_while_no_check_is_critical() {
 }
 
 #[test]
+fn a_report_counts_whatever_its_output_is() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    agent.put("service/register", &web("a", 80, json!({ "Check": { "TTL": "1h" } })));
+    let fail = |query: &str| (format!("fail/service:a?{query}"), Vec::new());
+    let update = |body: &[u8]| ("update/service:a".to_owned(), body.to_vec());
+    let trace = |status: &str, line: &str| {
+        update(format!(r#"{{"Output":"{}","Status":"{status}"}}"#, line.repeat(9_000)).as_bytes())
+    };
+
+    for ((path, body), status, output) in [
+        (fail(&format!("note={}", "x".repeat(4_096))), "critical", "x".repeat(4_096)),
+        (fail(&format!("note={}&dc=dc1", "%0Aé".repeat(50_000))), "critical", "\né".repeat(1_365)),
+        (fail("note=<main>+100%+%FF&more"), "critical", "<main> 100% \u{fffd}".to_owned()),
+        (trace("critical", r"a\n"), "critical", "a\n".repeat(2_048)),
+        (trace("warning", r"\ud83d\ude00"), "warning", "😀".repeat(900)),
+        (trace("passing", r"\u00e9"), "passing", "é".repeat(2_048)),
+        (update(b"{\"status\": \"critical\", \"output\": \"a\n\xff\"}"), "critical", "a\n".into()),
+        (update(br#"{"Status":"critical","Output":"a","Code":7}"#), "critical", "a".to_owned()),
+    ] {
+        agent.put("check/pass/service:a", &Value::Null);
+        let response = agent.send(&format!("PUT /v1/agent/check/{path}"), "", &body).response();
+        assert_eq!(response.status, 200, "{path:.60} {output:.9}: {}", response.body);
+
+        let check = agent.get("/v1/agent/checks").json()["service:a"].take();
+        assert_eq!(check["Status"], status, "{path:.60}");
+        assert!(check["Output"].as_str().unwrap().starts_with(&output), "{check}");
+    }
+
+    agent.put("check/pass/service:a", &Value::Null);
+    agent.wait_members("web", &["a"]);
+    agent.put(&format!("maintenance?reason={}&enable", "x".repeat(99_000)), &Value::Null);
+    agent.wait_members("web", &[]);
+}
+
+#[test]
 fn a_dual_stack_service_has_both_addresses_in_dns() {
     let (_nodes, agent) = node_and_agent(&[]);
     let tagged = json!({ "TaggedAddresses": { "lan_ipv6": { "Address": "fd00::4", "Port": 80 } } });
