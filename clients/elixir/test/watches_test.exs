@@ -52,6 +52,14 @@ defmodule WatchesTest do
     assert recovery =~ "has a server again"
   end
 
+  test "a watch whose URL is too long fails" do
+    Process.flag(:trap_exit, true)
+    prefix = String.duplicate("x", 100_000)
+    {:ok, watch} = Quorate.watch(:entries, {client(:cp), [name_prefix: prefix]})
+    assert_receive {:EXIT, ^watch, reason}, 30_000
+    assert inspect(reason) =~ "fewer or shorter names"
+  end
+
   test "a watcher that pauses or exits affects no other watcher of its group", %{name: name} do
     group = {client(:cp), name}
     {:ok, first} = Quorate.watch(:members, group, active: :once)

@@ -22,6 +22,12 @@ class WatchFailuresTest(WaitingTest):
         first.close()
         self.assertEqual(second.next(SOON), [])
 
+    def test_a_watch_whose_url_is_too_long_fails(self):
+        client = self.closing(quorate.Client(start_cluster(self.addCleanup, 1).urls))
+        with self.assertRaisesRegex(quorate.Error, "fewer or shorter names") as raised:
+            self.closing(client.watch(names=[f"{at:0500}" for at in range(200)])).next(SOON)
+        self.assertFalse(raised.exception.retryable)
+
     @mock.patch("quorate.watches.stream.QUIET_MAX", 0.2)
     def test_a_reader_with_short_timeouts_learns_that_the_servers_are_silent(self):
         server = self.closing(Server(lambda _: True))

@@ -209,6 +209,16 @@ fn header_text<'r>(response: &'r Response, name: &str) -> Option<&'r str> {
     response.headers.get(name)?.to_str().ok()
 }
 
+/// Returns the cause for a request whose URL or headers exceed a limit, so that no retry can help.
+pub(super) fn head_too_long() -> Cause {
+    let detail = "the URL or the headers are too long: use fewer or shorter names, or a prefix";
+    Cause::Rejected { code: Code::TooLarge, detail: detail.to_owned() }
+}
+
 fn unreadable(response: &Response, reason: DecodeError) -> Cause {
+    // A server or a proxy sends these statuses before it knows the API, and so without a problem.
+    if matches!(response.status, 414 | 431) {
+        return head_too_long();
+    }
     Cause::InvalidResponse(format!("status {}: {reason}", response.status))
 }

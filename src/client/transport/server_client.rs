@@ -254,6 +254,11 @@ impl ServerClient {
             None => self.endpoint.credential.current(),
         };
 
+        // The crate `http` cannot represent a longer URL, and no server would accept it.
+        if prepared.path.len() >= usize::from(u16::MAX) {
+            return Err(response::head_too_long());
+        }
+
         let mut builder = Request::builder()
             .method(prepared.method)
             .uri(prepared.path)

@@ -41,6 +41,31 @@ fn commands_that_wait_for_a_stream_say_why_and_continue_when_they_get_one() {
 }
 
 #[test]
+fn a_watch_whose_url_is_too_long_fails() {
+    let nodes = Nodes::start(1, &[]);
+    // The server rejects the first head, whose URL is legal. The second URL cannot even be sent.
+    for count in [100, 200] {
+        let names = Vec::from_iter((0..count).map(|at| format!("--name={at:0500}")));
+        let mut watch = Command::new(quorate_path());
+        watch.args([
+            "watch",
+            "--mode=cp",
+            "--endpoints",
+            &format!("127.0.0.1:{}", nodes.http_port(0)),
+        ]);
+        watch.env("QUORATE_CREDENTIAL", "x".repeat(30_000));
+        let mut watch = watch.args(names).stderr(Stdio::piped()).spawn().unwrap();
+
+        let line = BufReader::new(watch.stderr.take().unwrap()).lines().next().unwrap().unwrap();
+        let is_final = line.contains("rejected") && line.contains("fewer or shorter names");
+        if !is_final {
+            watch.kill().unwrap();
+        }
+        assert!(!watch.wait().unwrap().success() && is_final, "{line}");
+    }
+}
+
+#[test]
 fn leases_batches_and_watches_in_both_modes() {
     let nodes = Nodes::start(2, &[]);
     let one = nodes.http_port(0);

@@ -8,6 +8,12 @@ defmodule Quorate.Response do
   Returns `{:error, why}` if the request should be retried, either at another server or later.
   Any other response is final, even a rejection, and is returned as `{:ok, status, body, headers}`.
   """
+  def classify({:ok, status, headers, _text}) when status in [414, 431] do
+    # A server or a proxy sends these statuses before it knows the API, and so without JSON.
+    title = "The URL or the headers are too long: use fewer or shorter names, or a prefix."
+    {:ok, status, %{"code" => "too_large", "title" => title}, headers}
+  end
+
   def classify({:ok, status, headers, text}) do
     case JSON.decode(text) do
       {:ok, body} ->

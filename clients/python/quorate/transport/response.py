@@ -109,6 +109,12 @@ class Reply(Generic[T]):
 
 def error_from_response(request: Request, response: Response, endpoint: str) -> Error:
     """Converts an error response to an exception."""
+    # A server or a proxy sends these statuses before it knows the API, and so without JSON.
+    if response.status in (414, 431):
+        kind = NoAnswer if request.method == "GET" else NotApplied
+        title = "The URL or the headers are too long."
+        return kind("too_large", title, "Use fewer or shorter names, or a prefix.", endpoint)
+
     try:
         body = json.loads(response.body)
         description = (body["code"], body["title"], body.get("detail", ""), endpoint)
