@@ -64,7 +64,7 @@ tests:
       - {series: 'process_resident_memory_bytes{instance="large"}', values: '95x40'}
       - {series: 'quorate_memory_budget_bytes{instance="large"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="leader",peer="2"}', values: '50000x40'}
-      - {series: 'quorate_http_requests_total{instance="busy",code="overloaded"}', values: '0+10x40'}
+      - {series: 'quorate_http_requests_overloaded_total{instance="busy"}', values: '0+10x40'}
       - {series: 'quorate_peer_refused{instance="refused",peer="2"}', values: '1x40'}
       - {series: 'quorate_ap_conflicts{instance="conflicts"}', values: '0x20 1x20'}
       - {series: 'quorate_log_lines_dropped_total{instance="stuck-log"}', values: '0x20 1x20'}

@@ -134,7 +134,7 @@ groups:
           runbook_url: docs/operations/runbook.md#quorateslowwrites
 
       - alert: QuorateOverload
-        expr: sum by (job, instance) (increase(quorate_http_requests_total{code="overloaded"}[5m])) > 0 or increase(quorate_http_connections_refused_total[5m]) > 0
+        expr: increase(quorate_http_requests_overloaded_total[5m]) > 0 or increase(quorate_http_connections_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded and is rejecting requests"

@@ -353,6 +353,12 @@ impl Scrape {
         });
         page.metric("quorate_http_requests", "Completed requests; code is the error code, if any")
             .counters(completed)?;
+        // A series above begins with its first request, which `increase` therefore misses.
+        page.metric(
+            "quorate_http_requests_overloaded",
+            "Requests that were rejected as overloaded",
+        )
+        .counter(self.meter.overloaded.get())?;
 
         page.metric("quorate_http_requests_in_flight", "Requests that are being handled")
             .gauge(self.load.requests)?;

@@ -135,7 +135,10 @@ fn each_event_changes_its_metric() {
     for kind in ["kind=\"watch\"", "kind=\"inbox\""] {
         until(&nodes, 0, "quorate_http_streams", &[kind], |open| open == 1.0);
     }
+    // An alert sees the first rejection only if its series exists before it.
+    assert!(metrics.0.contains("\nquorate_http_requests_overloaded_total"));
     assert_eq!(http(port(0), "GET", "/v1/cp/watch", "").unwrap().status, 429);
+    until(&nodes, 0, "quorate_http_requests_overloaded_total", &[], |rejected| rejected == 1.0);
     until(&nodes, 0, "quorate_http_requests_total", &["code=\"overloaded\""], |rejected| {
         rejected == 1.0
     });
