@@ -6,8 +6,8 @@
 //! without a leader has nothing to aim at, so it gets the very nodes that were hit in the first
 //! run.
 //!
-//! A system *decides* if its verdict counts towards the overall verdict. The other systems are only
-//! there to be compared with.
+//! A violated claim of any system counts towards the overall verdict. A system *decides* if its
+//! unknown verdict or unfinished run counts too.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -66,7 +66,7 @@ pub struct Comparison {
 /// A system that takes part in a comparison.
 pub struct Entrant {
     pub system: Box<dyn System>,
-    /// True if this system's verdict counts towards the overall verdict.
+    /// True if even an unknown verdict of this system counts towards the overall verdict.
     pub decides: bool,
 }
 

@@ -119,7 +119,7 @@ pub(super) fn fault_choice(args: &CompareArgs, entrants: &[Entrant]) -> FaultCho
     FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves]))
 }
 
-/// Rejects faults that are unsupported by a system that affects the exit code, because its verdict
+/// Rejects faults that are unsupported by a system that decides, because its verdict
 /// would be unknown at best.
 fn check_faults(entrants: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
     for entrant in entrants.iter().filter(|entrant| entrant.decides) {

@@ -57,7 +57,7 @@ fn exit_code(checked: &CheckedRuns) -> Exit {
         _ if checked.set.unfinished_reason().is_some() => Exit::NotDone,
         Some(Verdict::Holds) => Exit::Yes,
         Some(Verdict::Unknown) => Exit::Unknown,
-        // There is no verdict if only systems such as etcd ran, which do not affect the exit code.
+        // There is no verdict if only systems such as etcd ran, and violated nothing.
         None if no_run_finished => Exit::Unknown,
         None => Exit::Yes,
     }

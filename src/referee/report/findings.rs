@@ -32,7 +32,7 @@ use crate::shared::history::FaultState;
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
     pub system: String,
-    /// True if the verdict counts for the comparison's exit code.
+    /// True if even an unknown verdict counts for the comparison's exit code.
     pub decides: bool,
     /// The worst verdict among the claimed and tested guarantees. It is at best unknown if there
     /// are `doubts`.

@@ -23,7 +23,7 @@ struct Report<'a> {
     seed: u64,
     command: &'a str,
     started_at: &'a str,
-    /// The worst verdict among the systems that affect the exit code, or null if none of them ran.
+    /// The result of [`CheckedRuns::verdict`].
     verdict: Option<Verdict>,
     summary: String,
     facts: &'a [Fact],

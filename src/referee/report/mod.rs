@@ -73,11 +73,12 @@ pub fn check_runs(set: RunSet) -> CheckedRuns {
 }
 
 impl CheckedRuns {
-    /// Returns the worst verdict among the systems that affect the exit code, or `None` if none of
-    /// them ran. The verdict of an unfinished comparison is at best unknown.
+    /// Returns `Violated` if any system has violated a claim. Otherwise returns the worst verdict
+    /// among the systems that decide, or `None` if none of them ran. The verdict of an unfinished
+    /// comparison is at best unknown.
     pub fn verdict(&self) -> Option<Verdict> {
-        let deciding = self.findings.iter().filter(|found| found.decides);
-        let worst = deciding.map(|found| found.verdict).max();
+        let counts = |found: &&Findings| found.decides || found.verdict == Verdict::Violated;
+        let worst = self.findings.iter().filter(counts).map(|found| found.verdict).max();
         if self.set.unfinished_reason().is_some() {
             return worst.max(Some(Verdict::Unknown));
         }

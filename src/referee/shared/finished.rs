@@ -5,8 +5,8 @@
 //! nothing that needs a live system, so a run that was read from a file is judged exactly like a
 //! new one.
 //!
-//! A system *decides* if its verdict counts towards the exit code. Other systems are only there to
-//! be compared with.
+//! A system *decides* if every verdict on it counts towards the exit code. Of the other systems,
+//! only a violation counts.
 
 use std::time::Duration;
 
@@ -83,8 +83,8 @@ pub struct FinishedRun {
     pub header: Header,
     pub guarantees: Guarantees,
     pub capabilities: Capabilities,
-    /// True if the verdict affects the exit code. It is false for built-in third-party systems and
-    /// for teaching models.
+    /// True if even an unknown verdict affects the exit code. It is false for built-in third-party
+    /// systems and for teaching models.
     pub decides: bool,
     /// The history.
     pub events: Vec<HistoryEvent>,

@@ -227,8 +227,8 @@ fn all_names() -> String {
     system_names().collect::<Vec<_>>().join(", ")
 }
 
-/// Returns whether the verdict on an item of `--systems` affects the exit code. This is true for
-/// Quorate and the user's systems, and false for the other built-in systems.
+/// Returns whether an unknown verdict on an item of `--systems` affects the exit code. This is true
+/// for Quorate and the user's systems, and false for the other built-in systems.
 pub fn decides(name: &str) -> bool {
     // Like the teaching model that it is derived from, this system is not Quorate.
     #[cfg(any(test, feature = "injected-bugs"))]

@@ -141,6 +141,7 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
     let checked = check_runs(set);
     let files = report_files(&checked);
+    assert_eq!(files.json["verdict"], "violated");
     assert_eq!(
         files.json["summary"],
         "3pc returned data that no accepted request can have written. Inconclusive for 2pc. Five \

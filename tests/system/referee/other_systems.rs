@@ -25,8 +25,9 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
         return None;
     }
     assert!(!printed.contains("could not be finished"), "{printed}");
-    // The verdicts of other systems do not affect the exit code.
-    assert_eq!(code, Some(0), "{printed}");
+    let mut found = report["systems"].as_array().unwrap().iter();
+    let is_violated = found.any(|found| found["verdict"] == "violated");
+    assert_eq!(code, Some(is_violated.into()), "{printed}");
     Some(report)
 }
 

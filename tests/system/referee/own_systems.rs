@@ -467,7 +467,9 @@ fn run_page(page: &str, least: usize) {
             .unwrap();
         let printed = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
         // A node that an exercise has broken may get any verdict, or crash.
-        assert!(done.status.success() || printed.contains(": calm"), "{command}: {printed}");
+        let shows_violation = lines.clone().any(|shown| shown.starts_with('✗'));
+        let has_right_code = done.status.code() == Some(shows_violation.into());
+        assert!(has_right_code || printed.contains(": calm"), "{command}: {printed}");
         for shown in lines.filter(|shown| *shown != "…") {
             let fits = |line: &str| {
                 shown

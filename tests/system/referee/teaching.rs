@@ -125,12 +125,12 @@ async fn three_phase_commit_commits_on_one_side_and_aborts_on_the_other() {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
+fn models_are_shown_beside_cp_and_ap_and_their_violations_give_exit_code_1() {
     let dir = temporary();
     let out = dir.path().join("run");
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];
     let (code, report, printed) = compare_in_child(&out, &args);
-    assert_eq!(code, Some(0), "{printed}");
+    assert_eq!(code, Some(1), "{printed}");
     let verdicts = report["systems"]
         .as_array()
         .unwrap()

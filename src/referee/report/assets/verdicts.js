@@ -150,7 +150,7 @@ function systemCard(system) {
 
   if (!system.decides) {
     const kind = isTeachingModel(system) ? "A teaching model" : "Not one of Quorate’s modes";
-    card.append(html("p", {}, `${kind}: its verdict does not affect the exit code.`));
+    card.append(html("p", {}, `${kind}: it affects the exit code only by violating a claim.`));
   }
 
   if (countAnomalies([system])) {
