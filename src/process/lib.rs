@@ -1,6 +1,6 @@
-//! Finds the descendants of a process, and ties the life of a child to its parent.
+//! Starts children, ties their lives to their parent, and finds the descendants of a process.
 //!
-//! The command line needs both for the commands of `lock` and `run`, and the referee for the
+//! The command line needs this for the commands of `lock` and `run`, and the referee for the
 //! servers under test: a signal to a child does not reach the processes that the child has started.
 //!
 //! Descendants are found by reading the parent of every process, from `/proc` on Linux and from
@@ -15,8 +15,24 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::sync::{Mutex, PoisonError};
 
 use rustix::process::RawPid;
+
+/// Starts a child while no other thread does. macOS cannot create a pipe as close-on-exec, so a
+/// child that another thread forks at that moment would inherit the pipe, and keep it open.
+pub fn spawn(command: &mut Command) -> io::Result<Child> {
+    static SPAWNING: Mutex<()> = Mutex::new(());
+    let _turn = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
+    command.spawn()
+}
+
+/// Quotes a text as one shell word.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = !text.is_empty()
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
 
 /// Makes the kernel kill this process when the thread that started it ends. Only Linux can do that.
 pub fn die_with_parent() -> io::Result<()> {
@@ -77,7 +93,7 @@ fn parents_from_ps() -> io::Result<BTreeMap<RawPid, RawPid>> {
 
     let mut command = Command::new("/bin/ps");
     command.args(["-A", "-o", "pid=", "-o", "ppid="]);
-    let ps = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let ps = spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()))?;
     let ps_pid = ps.id() as RawPid;
     let table = ps.wait_with_output()?.stdout;
 
@@ -219,6 +235,12 @@ mod tests {
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         (child, line.trim().parse().unwrap())
+    }
+
+    #[test]
+    fn a_name_is_quoted_as_one_shell_word() {
+        assert_eq!(shell_word("service/a-1"), "service/a-1");
+        assert_eq!(shell_word("it's; rm $HOME"), r"'it'\''s; rm $HOME'");
     }
 
     #[test]

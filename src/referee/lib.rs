@@ -119,7 +119,6 @@ pub use crate::shared::system::{
 };
 pub use crate::shared::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::systems::leftovers::CleanError;
-pub use crate::systems::tools::shell_word;
 pub use crate::systems::{
     SystemChoiceError, SystemFileError, TestEnvironment, decides, system_named, system_names,
 };

@@ -10,7 +10,7 @@
 //! | node 1 | 7401 | 7501 | `DATA/1` |
 //! | node 2 | 7402 | 7502 | `DATA/2` |
 //!
-//! The data outlives the command, so a later run continues with the same cluster.
+//! The data of `cp` outlives the command, so a later run continues with the same cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, TcpListener};
@@ -24,7 +24,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use quorate_api::{Mode, NodeId, SERVERS_MAX};
 use quorate_client::{Call, CallOptions, ServerClient};
-use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
+use quorate_server::{ConflictPolicy, StoredIdentity, host_pattern, identity, number};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
@@ -68,6 +68,10 @@ pub(crate) struct DevArgs {
     /// Which owner keeps an ap name that was registered on both sides of a partition
     #[arg(long, value_enum, default_value_t = ConflictPolicy::Oldest)]
     conflicts: ConflictPolicy,
+    /// A host name that clients use to reach the servers, such as host.docker.internal (repeat for
+    /// more)
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = host_pattern)]
+    allow_host: Vec<String>,
 }
 
 /// Runs the cluster until SIGINT or SIGTERM.
@@ -245,7 +249,10 @@ fn print_suggestions(args: &DevArgs, nodes: &LocalNodes) {
         println!("\nKill a server, and start it again:");
         println!("  quorate kill {last}{port_flag}\n  quorate restart {last}{port_flag}");
     }
-    println!("\nCtrl-C stops the cluster; its data stays in {}.", args.data.display());
+    println!(
+        "\nCtrl-C stops the cluster. The data of cp stays in {}, but ap is not stored.",
+        args.data.display()
+    );
 }
 
 impl DevArgs {
@@ -283,7 +290,7 @@ impl DevArgs {
             }
         }
 
-        vec![
+        let mut flags = vec![
             // The cluster derives the node id from the name.
             ("--name", format!("node-{id}")),
             ("--http", loopback(self.client_port(id))),
@@ -295,7 +302,9 @@ impl DevArgs {
             ("--bootstrap-expect", all_ids.len().to_string()),
             ("--allow-origin", origins.join(",")),
             ("--control", loopback(self.control_port())),
-        ]
+        ];
+        flags.extend(self.allow_host.iter().map(|host| ("--allow-host", host.clone())));
+        flags
     }
 }
 

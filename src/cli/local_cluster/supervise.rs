@@ -192,7 +192,7 @@ fn run_once(program: &impl Program, shared: &Shared) -> std::io::Result<Option<E
         return Ok(None);
     }
     debug_assert!(state.pid.is_none(), "the previous process has not exited");
-    let mut child = command.spawn()?;
+    let mut child = quorate_process::spawn(&mut command)?;
     let pid = Pid::from_child(&child);
     state.stdin = child.stdin.take();
     state.pid = Some(pid);
@@ -251,5 +251,50 @@ impl State {
     fn request_exit(&mut self) -> bool {
         self.stdin = None;
         self.signal(Signal::CONT)
+    }
+}
+
+#[cfg(test)]
+#[allow(unsafe_code)]
+mod tests {
+    use std::path::PathBuf;
+    use std::sync::mpsc::{Sender, channel};
+
+    use super::*;
+
+    /// A program that fails to start if another one is between its fork and its exec.
+    struct Exclusive(PathBuf, Sender<String>);
+
+    impl Program for Exclusive {
+        fn command(&self) -> Command {
+            let marker = self.0.clone();
+            let mut command = Command::new("true");
+            // SAFETY: with a short path, these calls neither allocate nor take a lock.
+            unsafe {
+                command.pre_exec(move || {
+                    std::fs::create_dir(&marker)?;
+                    thread::sleep(POLL_PERIOD);
+                    std::fs::remove_dir(&marker)
+                })
+            };
+            command
+        }
+
+        fn on_stderr_line(&self, _: &str) {}
+
+        fn on_exit(&self, reason: &str) -> bool {
+            self.1.send(reason.to_owned()).unwrap();
+            false
+        }
+    }
+
+    #[test]
+    fn children_are_started_one_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let (sender, exits) = channel();
+        for _ in 0..5 {
+            Supervised::start(Exclusive(dir.path().join("marker"), sender.clone()));
+        }
+        assert_eq!(Vec::from_iter(exits.iter().take(5)), ["exit status: 0"; 5]);
     }
 }

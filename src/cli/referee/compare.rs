@@ -13,9 +13,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context;
 use jiff::Timestamp;
+use quorate_process::shell_word;
 use quorate_referee::{
     Comparison, Entrant, Fact, FaultChoice, FaultPlan, Settings, TestEnvironment, decides,
-    is_in_memory, leftovers, machine_facts, network, shell_word, system_named, write_report,
+    is_in_memory, leftovers, machine_facts, network, system_named, write_report,
 };
 use rustix::process::{Resource, getrlimit};
 
@@ -140,7 +141,6 @@ fn create_entrants(
             return Err(format!("{} is given twice; {advice}", system.name()));
         }
 
-        // Quorate and the user's own systems decide the exit code. Systems such as etcd do not.
         entrants.push(Entrant { system, decides: decides(name) });
     }
     Ok(entrants)

@@ -9,6 +9,7 @@
 use std::collections::HashMap;
 
 use quorate_api::NodeId;
+use quorate_process::shell_word;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -131,18 +132,9 @@ fn check_command(system: &str, guarantee: &CheckedGuarantee, violation: &Violati
     if !guarantee.id.is_linearizability() {
         return "quorate check --explain .".to_owned();
     }
-    let key = quote(&violation.key);
-    let history = quote(&format!("{system}/{HISTORY_FILE}"));
+    let key = shell_word(&violation.key);
+    let history = shell_word(&format!("{system}/{HISTORY_FILE}"));
     format!("quorate check --explain --key={key} {history}")
-}
-
-/// Quotes a string as a single shell word.
-fn quote(word: &str) -> String {
-    let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "-_./:@%+,".contains(symbol);
-    if !word.is_empty() && !word.starts_with('-') && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// The operations that have been cited so far. `calls` only grows, so an index stays valid.
@@ -227,16 +219,4 @@ fn events_by_invocation(events: &[HistoryEvent]) -> HashMap<u64, OpEvents<'_>> {
         }
     }
     pairs
-}
-
-#[cfg(test)]
-mod tests {
-    use super::quote;
-
-    #[test]
-    fn a_name_is_quoted_as_one_shell_word() {
-        assert_eq!(quote("service/a-1"), "service/a-1");
-        assert_eq!(quote("a b"), "'a b'");
-        assert_eq!(quote("it's; rm $HOME"), r"'it'\''s; rm $HOME'");
-    }
 }

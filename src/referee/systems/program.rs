@@ -305,7 +305,7 @@ impl ProcessGroup {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", LEADER_SCRIPT]).process_group(NEW_GROUP);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Self { leader: command.spawn().context("cannot start /bin/sh")? })
+        Ok(Self { leader: quorate_process::spawn(&mut command).context("cannot start /bin/sh")? })
     }
 }
 

@@ -43,7 +43,7 @@ impl ChildSpawner {
             let _ = report_prepared.send(prepare());
             for SpawnRequest { mut command, respond_to } in incoming {
                 // If the receiver is gone, dropping the child closes its standard input.
-                let _ = respond_to.send(command.spawn());
+                let _ = respond_to.send(quorate_process::spawn(&mut command));
             }
         })?;
 

@@ -1,4 +1,4 @@
-//! Helpers for the shell, and for short-lived tools such as `mount` and `ip`.
+//! Helpers for short-lived tools such as `mount` and `ip`.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -10,7 +10,8 @@ use anyhow::{Context, bail};
 pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
+    let mut child =
+        quorate_process::spawn(command).with_context(|| format!("cannot start {program}"))?;
 
     // Dropping the pipe ends the input. If the program exits before it has read everything, its
     // standard error explains more than the failed write.
@@ -38,11 +39,4 @@ pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
         }
     }
     None
-}
-
-/// Quotes a text as one shell word.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = !text.is_empty()
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

@@ -124,6 +124,19 @@ fn a_killed_node_is_restarted_and_all_nodes_exit_with_dev() {
 }
 
 #[test]
+fn dev_takes_the_flag_that_its_servers_advise_and_says_that_ap_is_not_stored() {
+    let dir = temporary();
+    let host = "host.docker.internal";
+    let dev =
+        Dev::start(&dir, free_ports(), &["--nodes", "1", "--mode", "ap", "--allow-host", host]);
+    dev.says("ap is not stored");
+
+    let mut socket = TcpStream::connect(("127.0.0.1", dev.port)).unwrap();
+    write!(socket, "GET /v1/names HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
+    assert_eq!(BufReader::new(socket).lines().next().unwrap().unwrap(), "HTTP/1.1 200 OK");
+}
+
+#[test]
 fn a_node_that_is_killed_by_command_while_it_waits_for_its_restart_stays_down() {
     let dir = temporary();
     let port = free_ports();

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use quorate_api::NodeId;
+use quorate_process::shell_word;
 use rustix::process::Signal;
 
 use super::file::{SystemFile, fill};
@@ -25,7 +26,6 @@ use super::node::ExternalNode;
 use super::storage::NodeStorage;
 use crate::systems::environment::{TestEnvironment, create_dir};
 use crate::systems::program::Program;
-use crate::systems::tools::shell_word;
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;

@@ -28,6 +28,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::{select_ok, try_join_all};
 use quorate_api::NodeId;
+use quorate_process::shell_word;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -41,7 +42,6 @@ use super::lock;
 use super::messages::SETUP_TIMEOUT;
 use super::program::{OutputLine, Program, first_breakdown};
 use super::spawner::ChildSpawner;
-use super::tools::shell_word;
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::ActionName;
 use crate::shared::faults::active::BrokenLinks;
