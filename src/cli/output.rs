@@ -7,11 +7,12 @@
 //!
 //! A function that prints a whole response returns the command's exit code.
 
-use comfy_table::{Table, presets};
 use quorate_api::{
     Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, LeaseStatus, Mode, Outcome,
     Problem, Provenance, Query, QueryResult, Rejection, Reply, Revision, lease, write,
 };
+use quorate_process::shell_word;
+use unicode_width::UnicodeWidthStr;
 
 use super::Exit;
 
@@ -33,8 +34,14 @@ pub(super) fn print_json(json: &[u8]) {
     println!("{}", String::from_utf8_lossy(json));
 }
 
-/// Prints the outcome of a write, with its notes.
-pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: Format) -> Exit {
+/// Prints the outcome of a write, with its notes. `before` is the entry that preceded the write, if
+/// that is known.
+pub(super) fn print_outcome(
+    action: &Action,
+    reply: &Reply<Outcome>,
+    before: Option<&Entry>,
+    format: Format,
+) -> Exit {
     // A takeover never asks for a reservation, so its user needs no note.
     let wants_free_name =
         matches!(action, Action::Register { condition: Condition::Free | Condition::Absent, .. });
@@ -46,7 +53,7 @@ pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: For
         return print_outcome_json(action, &reply.value);
     }
 
-    let exit = print_outcome_text(action, &reply.value, reply.revision.mode());
+    let exit = print_outcome_text(action, &reply.value, before, reply.revision.mode());
     if exit == Exit::Yes {
         print_provenance(&reply.provenance);
     }
@@ -69,7 +76,12 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
 }
 
 /// Prints the outcome of a write as text, without the notes on its provenance.
-pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
+pub(super) fn print_outcome_text(
+    action: &Action,
+    outcome: &Outcome,
+    before: Option<&Entry>,
+    mode: Mode,
+) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
             println!("{}, fencing token {}", describe(entry), entry.token);
@@ -81,9 +93,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
                 );
             }
         }
-        Outcome::Held { entry } => {
-            println!("{} already, fencing token {}", describe(entry), entry.token)
-        }
+        Outcome::Held { entry } => println!("{}", describe_held(entry, before)),
         Outcome::LeaseCreated { lease, ttl_ms } => println!("lease {lease}, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => {
             println!("lease {lease} already exists, {ttl_ms} ms")
@@ -100,12 +110,40 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
                 && let Holder::Owner(_, current_owner) = &current.holder
                 && current_owner == owner
             {
+                let name = shell_word(name.as_str());
                 eprintln!("the lease differs: unregister {name} first, or add --takeover");
             }
             return exit;
         }
     }
     Exit::Yes
+}
+
+/// Describes a write that has kept a grant. The response does not tell whether it has changed the
+/// metadata or the lease, so that takes a comparison with the entry before the write.
+fn describe_held(entry: &Entry, before: Option<&Entry>) -> String {
+    let Entry { token, meta, lease, .. } = entry;
+    let Some(before) = before.filter(|before| before.token == *token) else {
+        return format!(
+            "{}, fencing token {token}; metadata is {}",
+            describe(entry),
+            meta.as_str()
+        );
+    };
+
+    let [old_lease, lease] =
+        [&before.lease, lease].map(|lease| lease.as_ref().map_or("none", |id| id.as_str()));
+    let mut changes = String::new();
+    for (what, old, new) in
+        [("metadata", before.meta.as_str(), meta.as_str()), ("lease", old_lease, lease)]
+    {
+        if old != new {
+            changes += &format!("; {what} changed from {old} to {new}");
+        }
+    }
+
+    let already = if changes.is_empty() { " already" } else { "" };
+    format!("{}{already}, fencing token {token}{changes}", describe(entry))
 }
 
 /// Prints the result of a query.
@@ -262,7 +300,7 @@ pub(super) fn print_list(
 
 fn print_next(next: Option<&str>) {
     if let Some(next) = next {
-        println!("more with --after {next}");
+        println!("more with --after {}", shell_word(next));
     }
 }
 
@@ -358,8 +396,9 @@ fn describe_problem(problem: &Problem, subject: &str) -> String {
         return format!(
             "rejected, {code}: {} with the lease {lease}\nlet the process that holds the member \
              change it, or stop that process; if you renew the lease yourself, add --lease \
-             {lease} or use `quorate leave`",
-            describe(entry)
+             {} or use `quorate leave`",
+            describe(entry),
+            shell_word(lease.as_str())
         );
     }
 
@@ -383,15 +422,27 @@ pub(super) fn plural(count: u64, noun: &str) -> String {
 
 /// Formats a table without borders, with two spaces between columns and a header in upper case.
 pub(super) fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(head.iter().map(|word| word.to_uppercase()));
-    for row in rows {
-        table.add_row(row);
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
+    let head = head.iter().map(|word| word.to_uppercase()).collect::<Vec<_>>();
+    let mut widths = vec![0; head.len()];
+    let rows = Vec::from_iter([head].into_iter().chain(rows));
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.width().max(*width);
+        }
     }
 
-    let lines = table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>();
-    lines.join("\n")
+    // The last column is never padded, because one cell there may have 16 KB of metadata.
+    let mut text = String::new();
+    for row in &rows {
+        let mut padding = 0;
+        for (width, cell) in widths.iter().zip(row) {
+            text.extend(std::iter::repeat_n(' ', padding));
+            text.push_str(cell);
+            padding = width + 2 - cell.width();
+        }
+        text.truncate(text.trim_end_matches(' ').len());
+        text.push('\n');
+    }
+    text.pop();
+    text
 }

@@ -20,13 +20,32 @@ macro_rules! println {
 
 /// Writes one line. A command that prints an endless stream stops when this fails.
 pub(super) fn write_line(line: impl Display) -> Result<(), ErrorKind> {
-    writeln!(io::stdout(), "{line}").map_err(|error| {
+    writeln!(io::stdout(), "{}", escape_controls(line.to_string())).map_err(|error| {
         let kind = error.kind();
         if kind != ErrorKind::BrokenPipe {
             WRITE_ERROR.get_or_init(|| error);
         }
         kind
     })
+}
+
+/// Escapes the control characters that JSON allows in a string, and that a terminal obeys like ESC.
+/// The result is the same JSON value.
+pub(super) fn escape_controls(text: String) -> String {
+    let is_control = |c| matches!(c, '\u{7f}'..='\u{9f}');
+    if !text.contains(is_control) {
+        return text;
+    }
+
+    let mut escaped = String::new();
+    for c in text.chars() {
+        if is_control(c) {
+            escaped += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
 }
 
 /// Returns the reason why the output is incomplete, if it is.

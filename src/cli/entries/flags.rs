@@ -142,7 +142,7 @@ pub(crate) struct PrefixPageArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PageArgs {
     /// List only items after this one, to get the next page
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     pub after: Option<String>,
     /// List only one page of at most this many items [default: list all items]
     #[arg(long, value_parser = number::<usize>(1..=PAGE_LIMIT_MAX as u64))]

@@ -134,7 +134,7 @@ fn print_held(entry: &Entry, format: Format) {
 }
 
 fn print_json(json: &[u8]) {
-    STDOUT.line(&String::from_utf8_lossy(json));
+    STDOUT.line(&crate::cli::stdout::escape_controls(String::from_utf8_lossy(json).into()));
 }
 
 /// Prints why a request failed, and returns the exit code.

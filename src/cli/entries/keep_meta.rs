@@ -14,11 +14,30 @@ use std::time::Instant;
 use quorate_api::{Action, Condition, Entry, Outcome, Owner, Query, QueryResult, Rejection, Reply};
 use quorate_client::{Client, Error};
 
+/// The reply to a write, and the entry as it was last seen before the write.
+type Written = (Reply<Outcome>, Option<Entry>);
+
+/// Returns the entry that a registration or a join is about to write, in order to report what has
+/// changed. The write does not depend on it, so the read gets only a part of the timeout.
+pub(crate) async fn try_read(client: &Client, action: &Action) -> Option<Entry> {
+    let client = client.without_retries().with_timeout(client.options().timeout / 10);
+    match client.query(&lookup(action)?).await.ok()?.value {
+        QueryResult::Entry(entry) => Some(entry),
+        _ => None,
+    }
+}
+
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
-pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
+pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Written, Error> {
     let deadline = Instant::now() + client.options().timeout;
 
-    let Some(query) = lookup(action) else {
+    // A name that should be free is not looked up, because the rejection of the first write
+    // contains its entry.
+    let query = match action {
+        Action::Register { condition: Condition::Free | Condition::Absent, .. } => None,
+        _ => lookup(action),
+    };
+    let Some(query) = query else {
         return write(client, action, None, deadline).await;
     };
     let Reply { value, revision, provenance } = client.query(&query).await.map_err(not_applied)?;
@@ -27,16 +46,14 @@ pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
     };
 
     match outcome_without_write(client, action, &current) {
-        Some(outcome) => Ok(Reply { value: outcome, revision, provenance }),
+        Some(outcome) => Ok((Reply { value: outcome, revision, provenance }, Some(current))),
         None => write(client, action, Some(current), deadline).await,
     }
 }
 
-/// Returns the query for the current entry. A name that should be free is not looked up, because
-/// the rejection of the first write contains its entry.
+/// Returns the query for the current entry.
 fn lookup(action: &Action) -> Option<Query> {
     match action.clone() {
-        Action::Register { condition: Condition::Free | Condition::Absent, .. } => None,
         Action::Register { name, .. } => Some(Query::Whereis { name, token: None }),
         Action::Join { group, member, .. } => {
             Some(Query::Membership { group, member, token: None })
@@ -84,7 +101,7 @@ async fn write(
     action: &Action,
     mut current: Option<Entry>,
     deadline: Instant,
-) -> Result<Reply<Outcome>, Error> {
+) -> Result<Written, Error> {
     loop {
         let attempt = Attempt::new(action, current.as_ref());
         let time_left = deadline.saturating_duration_since(Instant::now());
@@ -92,23 +109,23 @@ async fn write(
 
         // The reply is final, unless a condition has failed that the user did not ask for.
         if !attempt.is_tightened {
-            return Ok(reply);
+            return Ok((reply, current));
         }
         current = match &reply.value {
             Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
             Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
-            _ => return Ok(reply),
+            _ => return Ok((reply, current)),
         };
 
         // The entry in the rejection may make another attempt unnecessary.
         if let Some(entry) = &current
             && let Some(outcome) = outcome_without_write(client, action, entry)
         {
-            return Ok(Reply { value: outcome, ..reply });
+            return Ok((Reply { value: outcome, ..reply }, current));
         }
 
         if Instant::now() >= deadline {
-            return Ok(reply);
+            return Ok((reply, current));
         }
     }
 }

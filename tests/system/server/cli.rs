@@ -5,10 +5,13 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 use test_support::{temporary, until};
 
+use super::agent::support::apply_all;
+use super::memory::mebibytes;
 use super::security::SingleNode;
 
 pub fn run(port: u16, args: &[&str]) -> Output {
@@ -55,6 +58,61 @@ fn a_free_name_that_is_granted_without_a_reservation_comes_with_a_note() {
         nodes.restart(1);
         nodes.wait_ready(1);
     }
+}
+
+#[test]
+fn a_write_says_what_it_has_changed() {
+    let nodes = Nodes::start(1, &[]);
+    for mode in ["cp", "ap"] {
+        for (command, text) in [
+            (r#"register a --owner ops --meta {"n":1}"#, "a is owned by ops, "),
+            (r#"register a --owner ops --meta {"n":1}"#, "a is owned by ops already, "),
+            (r#"register a --owner ops --meta {}"#, r#"; metadata changed from {"n":1} to {}"#),
+            ("lease create --ttl 10m --id shift", ""),
+            ("join web a", "a is in web, "),
+            (r#"join web a --meta {"n":1}"#, r#"; metadata changed from {} to {"n":1}"#),
+            // In `ap`, another lease makes a new grant.
+            ("join web a --lease shift", if mode == "cp" { "from none to shift" } else { "web, " }),
+        ] {
+            let command = format!("{command} --mode {mode} --timeout-ms 20000");
+            expect(nodes.http_port(0), &Vec::from_iter(command.split(' ')), 0, text);
+        }
+    }
+}
+
+#[test]
+fn output_is_safe_for_a_terminal_and_a_shell() {
+    let nodes = Nodes::start(1, &[]);
+    let run = |args: &[&str], text| expect(nodes.http_port(0), args, 0, text);
+    let escaped = r#"{"a":"\u009b\u009d"}"#;
+    for name in ["-a; b", "c"] {
+        let meta = "{\"a\":\"\u{9b}\u{9d}\"}";
+        run(&["register", "--owner", "o", "--meta", meta, "--json", "--", name], escaped);
+    }
+    run(&["whereis", "c"], escaped);
+    run(&["names", "--limit", "1"], "more with --after '-a; b'");
+    run(&["names", "--after", "-a; b"], "\nc ");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn one_large_entry_does_not_multiply_the_memory_of_a_list() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let register = |at: usize| {
+        let meta = json!({ "text": "x".repeat(if at == 0 { 16_000 } else { 0 }) });
+        json!({ "register": { "name": at.to_string(), "owner": "o", "meta": meta } })
+    };
+    apply_all(port, "cp", 1_000, (0..5_000).map(register));
+
+    // The command has built its table when it prints, and then waits for room in the pipe.
+    let mut names = Command::new(quorate_path());
+    names.args(["names", "--endpoints", &format!("127.0.0.1:{port}")]);
+    let mut names = names.stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(names.stdout.as_mut().unwrap()).fill_buf().unwrap();
+    let peak = mebibytes(names.id(), "VmHWM:") - mebibytes(names.id(), "RssFile:");
+    names.wait_with_output().unwrap();
+    assert!(peak < 80, "{peak} MiB");
 }
 
 #[test]
