@@ -35,7 +35,7 @@ mod tags;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use quorate_api::{Group, Name};
+use quorate_api::{Group, Member, Name};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -180,6 +180,12 @@ impl Catalog {
         if !self.read().demand.wanted.has_group(group.as_str()) {
             self.change_demand(|demand| demand.want_group(group));
         }
+    }
+
+    /// Stops or resumes listing a member of this machine. In an outage, the registry cannot report
+    /// that the member has failed.
+    pub fn set_withdrawn(&self, key: &(Group, Member), is_withdrawn: bool) {
+        self.change(|state| state.set_withdrawn(key, is_withdrawn));
     }
 
     /// Waits until `find` returns a value. `find` is called again only after a signal of

@@ -31,6 +31,8 @@ pub(super) struct ServiceMap {
     spellings: BTreeMap<String, Spellings>,
     /// The members in `services`, by each of their [`machine_keys`].
     machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
+    /// The members in `services` that this agent has withdrawn, and that lists therefore omit.
+    withdrawn: BTreeSet<(Group, Member)>,
     /// The index of the last change of any service.
     index: u64,
     /// The index at which a service last became empty. All absent services report this index.
@@ -63,6 +65,7 @@ impl ServiceMap {
             instance_count: 0,
             spellings: BTreeMap::new(),
             machines: BTreeMap::new(),
+            withdrawn: BTreeSet::new(),
             index,
             absent_index: index,
         }
@@ -95,7 +98,13 @@ impl ServiceMap {
 
     /// Returns all members, in the order of their services.
     pub fn all_members(&self) -> Vec<&Arc<CatalogMember>> {
-        self.services.values().flat_map(|service| service.members.values()).collect()
+        let members = self.services.values().flat_map(|service| service.members.values());
+        members.filter(|member| self.is_listed(member)).collect()
+    }
+
+    fn is_listed(&self, member: &CatalogMember) -> bool {
+        self.withdrawn.is_empty()
+            || !self.withdrawn.contains(&(member.service.clone(), member.member.clone()))
     }
 
     /// Returns one member of exactly this group.
@@ -111,7 +120,11 @@ impl ServiceMap {
         loaded: &Subscription,
     ) -> Vec<&Arc<CatalogMember>> {
         let Some(service) = self.find(service, loaded) else { return Vec::new() };
-        service.members.values().filter(|member| member.has_tags(tags)).collect()
+        service
+            .members
+            .values()
+            .filter(|member| member.has_tags(tags) && self.is_listed(member))
+            .collect()
     }
 
     /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
@@ -163,12 +176,8 @@ impl ServiceMap {
             self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
         }
 
-        // Raise the index of the service, and of the list of all services.
-        self.index = next_index(self.index);
-        let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
-        let lowest_token = spellings.groups.entry(group.clone()).or_insert(token);
+        let lowest_token = self.raise_index(group).groups.entry(group.clone()).or_insert(token);
         *lowest_token = token.min(*lowest_token);
-        spellings.index = self.index;
     }
 
     pub fn remove(&mut self, group: &Group, member: &Member) {
@@ -194,8 +203,34 @@ impl ServiceMap {
         self.remove_derived(&removed);
     }
 
-    /// Subtracts a member that was removed or replaced from `instance_count` and `machines`.
+    /// Omits a member from lists until the registry removes or replaces it, or lists it again.
+    pub fn set_withdrawn(&mut self, key: &(Group, Member), is_withdrawn: bool) {
+        let (group, member) = key;
+        if self.member(group, member).is_none() {
+            return;
+        }
+
+        let has_changed = if is_withdrawn {
+            self.withdrawn.insert(key.clone())
+        } else {
+            self.withdrawn.remove(key)
+        };
+        if has_changed {
+            self.raise_index(group);
+        }
+    }
+
+    /// Raises the index of a service, and of the list of all services.
+    fn raise_index(&mut self, group: &Group) -> &mut Spellings {
+        self.index = next_index(self.index);
+        let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
+        spellings.index = self.index;
+        spellings
+    }
+
+    /// Forgets what this map has derived from a member that was removed or replaced.
     fn remove_derived(&mut self, removed: &CatalogMember) {
+        self.withdrawn.remove(&(removed.service.clone(), removed.member.clone()));
         self.instance_count -= removed.summaries().len();
         for key in machine_keys(removed) {
             let Some(members) = self.machines.get_mut(&key) else { continue };

@@ -338,6 +338,11 @@ impl CatalogState {
         }
     }
 
+    /// See [`Catalog::set_withdrawn`](super::Catalog::set_withdrawn).
+    pub(super) fn set_withdrawn(&mut self, key: &(Group, Member), is_withdrawn: bool) {
+        self.services.set_withdrawn(key, is_withdrawn);
+    }
+
     pub(super) fn remove(&mut self, holder: &Holder) {
         match holder {
             Holder::Owner(name, _) => drop(self.owners.remove(name)),

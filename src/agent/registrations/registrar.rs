@@ -184,10 +184,26 @@ impl Registrar {
         let result = change(&mut table);
 
         let touched = table.take_touched();
-        if touched.is_some() {
+        if let Some(touched) = &touched {
             self.version.send_modify(|version| *version += 1);
+
+            let wanted = table.wanted(|key| touched.contains(key));
+            for key in touched {
+                self.catalog
+                    .set_withdrawn(key, !wanted.contains_key(key) && self.has_published(key));
+            }
         }
         (result, touched)
+    }
+
+    /// Returns whether the catalog has a member from this agent. Another agent may have published
+    /// the same address.
+    fn has_published(&self, (group, member): &MemberKey) -> bool {
+        let catalog = self.catalog.read();
+        let node = catalog.member(group, member).ok().flatten().and_then(|it| it.node.as_deref());
+        node.is_some_and(|node| {
+            node.name == self.config.node_name && node.address == self.config.advertise.get()
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, RegistrationTable> {

@@ -410,3 +410,21 @@ fn an_agent_serves_from_a_read_only_file_system() {
         let _ = fs::remove_file(file.with_extension("lock"));
     }
 }
+
+#[test]
+fn an_agent_stops_listing_its_own_failed_service_during_an_outage() {
+    let (mut nodes, agent) = node_and_agent(&[]);
+    let check = json!({ "Check": { "TTL": "1h", "Status": "passing" } });
+    agent.put("service/register", &web("a", 80, check));
+    agent.put("service/register", &web("b", 81, json!({})));
+    agent.wait_members("web", &["a", "b"]);
+    nodes.kill(0);
+    agent.wait_current(false);
+
+    for (report, listed) in [("fail", &["b"][..]), ("pass", &["a", "b"])] {
+        let before = index(&agent.get("/v1/health/service/web"));
+        agent.put(&format!("check/{report}/service:a"), &Value::Null);
+        assert_eq!(agent.members("web").unwrap(), listed);
+        assert!(index(&agent.get("/v1/health/service/web")) > before);
+    }
+}
