@@ -44,9 +44,9 @@ pub const TIME_MAX: u64 = 1 << 62;
 /// The hybrid logical clock of one node. Each timestamp is greater than all that the node has
 /// issued, and all that it has seen up to the accepted maximum.
 ///
-/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If it only
-/// counted, a later grant on an idle node would look older than an earlier grant on a
-/// busy node.
+/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If it
+/// only counted, a later grant on an idle node would look older than an earlier grant on a busy
+/// node.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     /// The highest timestamp so far. It never decreases, even if the wall clock does.
@@ -138,7 +138,8 @@ mod tests {
                 let [extra_us, wall_extra_us] = [us, wall_us].map(|us| (us % 1_000) as u16);
                 Now { ms: us / 1_000, wall_ms: wall_us / 1_000, extra_us, wall_extra_us }
             };
-            let (mut first, mut second) = (HybridClock::default(), HybridClock::default());
+            let mut first = HybridClock::default();
+            let mut second = HybridClock::default();
             second.observe(first.stamp(now(0, 0)), now(50, behind_us));
 
             for us in (1_000..20_000).step_by(270) {

@@ -519,9 +519,9 @@ fn rejection_naming(grant: Arc<Grant>, condition: &Condition) -> Rejection {
     }
 }
 
-/// Returns whether a command would change nothing here: a delete finds nothing, or a write finds its
-/// own values. An earlier write may still be on the way from a peer, so the caller catches up first
-/// (protocol A17).
+/// Returns whether a command would change nothing here: a delete finds nothing, or a write finds
+/// its own values. An earlier write may still be on the way from a peer, so the caller catches up
+/// first (protocol A17).
 pub fn changes_nothing(leases: LeaseView, action: &Action) -> bool {
     let grants = &leases.replica.map.grants;
     let member_slot = |group, member| grants.groups().get(group)?.slots.get(member);

@@ -13,9 +13,9 @@
 //!    arrive, withdrawing Bob's grant would leave the name without an owner.
 //! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
 //!
-//! A *twin* is a grant with the winner's owner and another lease. It may belong to a second process,
-//! or to the winner's own process after a failover. It loses only once the winner's lease has been
-//! kept alive again, because a client that has failed over abandons its previous lease.
+//! A *twin* is a grant with the winner's owner and another lease. It may belong to a second
+//! process, or to the winner's own process after a failover. It loses only once the winner's lease
+//! has been kept alive again, because a client that has failed over abandons its previous lease.
 //!
 //! [`ConflictResolver`] withdraws the grants, and retries on later ticks if it cannot act yet.
 //! [`ConflictView`] decides the two questions for it. [`RecordRetention`], at the end of the file,

@@ -6,8 +6,8 @@
 //! - A backup is verified while it is downloaded, and gets its final name only when it is complete
 //!   and on disk. A failed attempt therefore never replaces a good backup. Nor does the backup of
 //!   another cluster, which may be an empty one that has taken the place of a lost one.
-//! - A restore waits before it finishes. Clients of the old cluster may keep acting as the owners of
-//!   their names until their leases expire.
+//! - A restore waits before it finishes. Clients of the old cluster may keep acting as the owners
+//!   of their names until their leases expire.
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
@@ -29,8 +29,8 @@ use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError};
 use crate::cli::os_signals::stop_signal;
 
-/// The shortest default wait of a restore. It covers the usual TTLs, also of leases that began after
-/// the backup.
+/// The shortest default wait of a restore. It covers the usual TTLs, also of leases that began
+/// after the backup.
 const WAIT_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
@@ -246,7 +246,7 @@ fn keep_other_cluster(file: &Path, cluster: &str) -> io::Result<()> {
     }
 
     // The file is input, so its cluster id must not lead to another directory.
-    let id = other.cluster.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+    let id = other.cluster.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
     let kept = file.with_added_extension(format!("{id}-{}", other.revision));
     fs::rename(file, &kept)?;
     eprintln!(

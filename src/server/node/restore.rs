@@ -153,7 +153,7 @@ impl RestoreError {
 /// - `peer` is the address at which other nodes will dial the node.
 /// - `revision_above` is the operator's upper bound for the old cluster's revisions. It is used if
 ///   it is greater than the time in microseconds (protocol C11).
-/// - `wait_for_holders` is called when the data is written. No node can start until it has returned.
+/// - `wait_for_holders` is called when the data is written. No node can start before it returns.
 pub fn restore<'a>(
     source: Source<'a>,
     dir: &'a Path,
