@@ -1,7 +1,6 @@
 //! Real servers in both modes, through a network partition and a restart, and under TLS.
 //!
-//! This is the only test of `cargo test` that starts the program. It shows that the parts work
-//! together, and `cargo test-system` has the thorough tests.
+//! This shows that the parts work together, and `cargo test-system` has the thorough tests.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -16,6 +16,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use quorate_api::{Code, FailureReason, Mode};
 use quorate_client::{Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
+use quorate_input::{Pem, Text, list_item};
 use quorate_server::{STDERR, number};
 use tokio::time::sleep;
 use tokio_rustls::rustls;
@@ -61,6 +62,7 @@ pub(super) struct Servers {
     /// The servers of the cluster; if one is unavailable, the next is tried [default:
     /// 127.0.0.1:7401, or, except for an agent, all servers of a running `quorate dev`]
     #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "URL,…", value_delimiter = ',')]
+    #[arg(value_parser = list_item(str::parse::<String>))]
     endpoints: Vec<String>,
     /// Use only servers of the cluster with this id, which `quorate cluster` shows
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
@@ -327,9 +329,26 @@ pub(super) fn check_usage<T>(
 }
 
 /// Reads a file that the user has named in a flag.
-pub(super) fn read(file: &Path) -> Result<Vec<u8>, UsageError> {
-    std::fs::read(file)
-        .map_err(|error| UsageError(format!("cannot read {}: {error}", file.display())))
+pub(super) fn read(file: &Path) -> Result<String, UsageError> {
+    Text::read(file).and_then(Text::strict).map_err(|error| unreadable(file, &error))
+}
+
+/// Reads certificates or a key. The text around them may be in any encoding.
+pub(super) fn read_pem(file: &Path) -> Result<Pem, UsageError> {
+    let text = Text::read(file).map_err(|error| unreadable(file, &error))?;
+    Ok(Pem::new(&text.lossy()))
+}
+
+fn unreadable(file: &Path, error: &io::Error) -> UsageError {
+    UsageError(format!("cannot read {}: {error}", file.display()))
+}
+
+/// Parses a prefix of names or groups. One that is written as a pattern would match nothing.
+pub(super) fn prefix(text: &str) -> Result<String, &'static str> {
+    if text.ends_with('*') {
+        return Err("a prefix is not a pattern, so remove the star ('' matches all)");
+    }
+    Ok(text.to_owned())
 }
 
 /// Runs a command to completion, or prints its usage error.

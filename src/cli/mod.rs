@@ -2,6 +2,7 @@
 //!
 //! - this file: all commands, their help and exit codes
 //! - [`connect`], [`output`], [`logging`]: sending requests, and printing responses and logs
+//! - [`environment`]: rejects environment variables that would be ignored or misread
 //! - [`os_signals`]: the signals that stop a command, and those that a server ignores
 //! - [`entries`], [`names`], [`groups`], [`leases`], [`local_cluster`], [`servers`]: the commands,
 //!   by the sections of `--help`
@@ -13,6 +14,7 @@ mod stdout;
 
 mod connect;
 mod entries;
+mod environment;
 mod groups;
 mod leases;
 mod local_cluster;
@@ -38,7 +40,7 @@ use self::local_cluster::{dev, faults};
 use self::names::{conflicts, lock};
 use self::servers::{
     agent, backup, cluster, completions, credential, health, process_limits, provision, serve,
-    systemd, tenants,
+    tenants,
 };
 
 /// The exit codes of all commands.
@@ -179,6 +181,7 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
         os_signals::ignore_signals();
     }
+    environment::trim_values(Cli::command);
     let command = match parse_arguments() {
         Ok(command) => command,
         Err(exit) => return exit.into(),
@@ -217,6 +220,14 @@ fn parse_arguments() -> Result<Command, Exit> {
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => Ok(cli.command),
         Err(error) => {
+            // A mistake in the environment may be the cause, and clap's message may quote a secret.
+            if error.use_stderr()
+                && let Err(reason) = environment::check(Cli::command)
+            {
+                eprintln!("quorate: {reason}");
+                return Err(Exit::Usage);
+            }
+
             // clap returns `--help` and `--version` as errors too, but prints them to stdout.
             let _ = error.print();
             Err(if error.use_stderr() { Exit::Usage } else { Exit::Yes })
@@ -261,21 +272,8 @@ fn start_logging(command: &Command) {
     }
 }
 
-/// Checks the environment variables of a server or an agent that runs under systemd.
-fn check_service_variables(command: &Command) -> Result<(), String> {
-    let name = match command {
-        Command::Serve(_) => "serve",
-        Command::Agent(_) => "agent",
-        _ => return Ok(()),
-    };
-    if !systemd::is_supervised() {
-        return Ok(());
-    }
-    systemd::check_variables(&Cli::command(), name)
-}
-
 fn run_command(command: Command) -> anyhow::Result<ExitCode> {
-    if let Err(reason) = check_service_variables(&command) {
+    if let Err(reason) = environment::check(Cli::command) {
         return Ok(usage(&reason).into());
     }
 

@@ -368,7 +368,7 @@ impl ClientBuilder {
 
     /// Sets the access token that is sent to the servers.
     pub fn credential(mut self, token: impl Into<String>) -> Self {
-        self.credential = Some(Source::Bytes(token.into().into_bytes()));
+        self.credential = Some(Source::Text(token.into()));
         self
     }
 
@@ -384,7 +384,7 @@ impl ClientBuilder {
 
     /// Sets the CA certificates (PEM) that verify servers at `https://`. There is no default.
     pub fn tls_roots(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.roots = Some(Source::Bytes(pem.into()));
+        self.roots = Some(Source::decode(&pem.into()));
         self
     }
 
@@ -401,8 +401,8 @@ impl ClientBuilder {
         certificate: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
-        let certificate = Source::Bytes(certificate.into());
-        let key = Source::Bytes(key.into());
+        let certificate = Source::decode(&certificate.into());
+        let key = Source::decode(&key.into());
         self.identity = Some(IdentitySources { certificate, key });
         self
     }
@@ -438,9 +438,7 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client, BuildError> {
         let mut access = Access::in_env(self.env).cluster_id(&self.cluster_id)?;
         match self.credential {
-            Some(Source::Bytes(token)) => {
-                access = access.credential(&String::from_utf8_lossy(&token))?;
-            }
+            Some(Source::Text(token)) => access = access.credential(&token)?,
             Some(Source::File(path)) => access = access.credential_file(path)?,
             None => {}
         }
@@ -457,7 +455,7 @@ impl ClientBuilder {
         }
         let mut clients = Vec::new();
         for url in &self.endpoints {
-            clients.push(ServerClient::with_access(url, &access)?);
+            clients.push(ServerClient::with_access(quorate_input::trim(url), &access)?);
         }
         let mut servers = Servers::new(clients, self.events);
         if self.shuffles {

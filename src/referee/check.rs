@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use quorate_check::jepsen::{CheckedHistory, FormatError, HistoryModel, InitialValue};
 use quorate_check::{Budget, CheckResult, Counterexample, OUT_OF_BUDGET};
+use quorate_input::Text;
 
 use super::analysis::linearizable;
 use super::analysis::ops;
@@ -30,8 +31,6 @@ const FILE_BYTES_MAX: u64 = 512 << 20;
 /// The first bytes of gzip, zip, zstd and xz files.
 const COMPRESSION_SIGNATURES: [&[u8]; 4] =
     [b"\x1f\x8b", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7z"];
-const UTF16_BYTE_ORDER_MARKS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
-const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The options of [`check_file`].
 #[derive(Clone, Debug)]
@@ -118,16 +117,12 @@ fn explain_violation(text: &str, violation: &Counterexample) -> Option<String> {
     Some(linearizable::reason(violating, &violation.states_before))
 }
 
-/// Reads a file as text. Bytes that are not UTF-8 are replaced, because a log may quote anything.
 fn read_text(file: &Path) -> Result<String, CheckError> {
-    let bytes = read_bytes(file)
-        .map_err(|error| CheckError::Unreadable { file: file.to_owned(), error })?;
-    let content = bytes.strip_prefix(UTF8_BYTE_ORDER_MARK).unwrap_or(&bytes);
-    Ok(String::from_utf8_lossy(content).into_owned())
+    read_plausible(file).map_err(|error| CheckError::Unreadable { file: file.to_owned(), error })
 }
 
 /// Reads a file, unless it is clearly not a history. The error then says what to do instead.
-fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
+fn read_plausible(file: &Path) -> io::Result<String> {
     let reject = |advice: &str| Err(io::Error::other(advice));
     if file.is_dir() {
         return reject("this is a directory. Pass the history.edn or history.ndjson in it");
@@ -140,10 +135,10 @@ fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
     if COMPRESSION_SIGNATURES.iter().any(|signature| bytes.starts_with(signature)) {
         return reject("this file is compressed. Unpack it first");
     }
-    if UTF16_BYTE_ORDER_MARKS.iter().any(|mark| bytes.starts_with(mark)) {
-        return reject("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`");
-    }
-    if is_binary(&bytes) {
+
+    // Invalid bytes are replaced, because a log may quote anything.
+    let text = Text::decode(&bytes).lossy();
+    if is_binary(text.as_bytes()) {
         return reject(
             "this is not text. Instead of Jepsen's test.fressian or test.jepsen, pass the \
              history.edn in the same directory",
@@ -154,16 +149,16 @@ fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
             "this file is larger than 512 MiB. Check the history of each key separately",
         );
     }
-    Ok(bytes)
+    Ok(text)
 }
 
 /// Guesses from the beginning of the first line whether a file is binary.
 fn is_binary(bytes: &[u8]) -> bool {
     const BYTES_EXAMINED: usize = 256;
 
-    // A history begins with an ASCII character or a byte order mark.
+    // A history begins with an ASCII character.
     let Some(first) = bytes.first() else { return false };
-    if !first.is_ascii() && *first != UTF8_BYTE_ORDER_MARK[0] {
+    if !first.is_ascii() {
         return true;
     }
 

@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use quorate_input::Text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -187,10 +188,12 @@ fn no_run_error(dir: &Path) -> ReadError {
 
 /// Reads and validates one history file.
 fn read_history(path: &Path) -> Result<SavedRun, ReadError> {
-    let bytes = fs::read(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
+    let text = Text::read(path)
+        .and_then(Text::strict)
+        .map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
     let malformed = |line, reason| ReadError::Malformed { path: path.to_owned(), line, reason };
 
-    let numbered_lines = (1..).zip(bytes.split(|byte| *byte == b'\n'));
+    let numbered_lines = (1..).zip(text.lines().map(str::as_bytes));
     let mut lines = numbered_lines.filter(|(_, line)| !line.trim_ascii().is_empty());
 
     // An empty file is reported like one whose first line is invalid.

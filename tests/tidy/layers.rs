@@ -129,7 +129,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["shared", "formats", "report"]),
 ];
 /// The crates that are not divided into layers.
-const FLAT: &[&str] = &["gossip", "cli", "main", "process", "web"];
+const FLAT: &[&str] = &["gossip", "cli", "input", "main", "process", "web"];
 
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
@@ -311,6 +311,30 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 #[test]
 fn imports_point_downwards() {
     assert_none(product_sources("src").iter().flat_map(violations).collect());
+}
+
+#[test]
+fn only_quorate_input_reads_the_files_of_users() {
+    // These read the files of the operating system, or those that Quorate has written.
+    const EXEMPT: &str = "input/ process/ agent/dns/system_resolver agent/health/hosts \
+        agent/registrations/file server/env/ server/metrics/exposition server/node/memory \
+        referee/systems/clock referee/systems/damage referee/systems/leftovers \
+        referee/systems/process";
+
+    let mut found = Vec::new();
+    for source in product_sources("src") {
+        let file = source.file.strip_prefix("src").unwrap().to_str().unwrap();
+        if file.ends_with("tests.rs") || EXEMPT.split(' ').any(|path| file.starts_with(path)) {
+            continue;
+        }
+        for (number, code) in code(&source) {
+            if ["fs::read(", "read_to_string(", "PemObject"].iter().any(|call| code.contains(call))
+            {
+                found.push(source.violation(number, "use quorate_input::Text or Pem"));
+            }
+        }
+    }
+    assert_none(found);
 }
 
 /// Returns the transitive dependencies of a package in `Cargo.lock`, which covers all features.

@@ -15,11 +15,13 @@
 //! meant to define, so that the loader can keep their registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
 use quorate_client::AccessToken;
+use quorate_input::Text;
+use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::definitions::{read_separate_check, read_service};
@@ -83,6 +85,8 @@ pub(super) struct DefinitionFiles {
     pub definitions: Vec<FileDefinition>,
     /// The reports about everything that is not in `definitions`.
     pub reports: Vec<DefinitionReport>,
+    /// The paths of the empty files. They are skipped, but may have been truncated by mistake.
+    pub empty: BTreeSet<String>,
     /// The ids that are defined, validly or not.
     declared: BTreeSet<DefinitionId>,
     /// The path of a file with an invalid check, by the id of that check's service.
@@ -110,6 +114,12 @@ impl DefinitionFiles {
                     }
                 }
                 Err(error) => files.fail(&directory.display().to_string(), unreadable(&error)),
+            }
+        }
+
+        for (id, path) in running {
+            if files.empty.contains(path) {
+                files.fail(path, format!("the file is empty: delete it to remove the {id}"));
             }
         }
 
@@ -142,13 +152,19 @@ impl DefinitionFiles {
 
     fn read_file(&mut self, file: &Path, config: &Config) {
         let path = &file.display().to_string();
-        match fs::read(file) {
-            Ok(content) => self.read_content(path, &content, config),
+        match Text::read(file) {
+            Ok(content) => self.read_content(path, content, config),
             Err(error) => self.fail(path, unreadable(&error)),
         }
     }
 
-    fn read_content(&mut self, path: &str, content: &[u8], config: &Config) {
+    fn read_content(&mut self, path: &str, content: Text, config: &Config) {
+        let text = content.as_lossy().to_owned();
+        if text.trim().is_empty() {
+            self.empty.insert(path.to_owned());
+            return;
+        }
+
         match parse_settings(path, content) {
             Ok(settings) => {
                 for (key, value) in settings {
@@ -159,7 +175,7 @@ impl DefinitionFiles {
                 self.fail(path, reason);
 
                 // An ASCII id stays recognisable in other encodings, once UTF-16's zeros are gone.
-                let text = String::from_utf8_lossy(content).replace('\0', "");
+                let text = text.replace('\0', "");
                 self.unparsed.push(UnparsedText { path: path.to_owned(), text });
             }
         }
@@ -373,7 +389,7 @@ fn list_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Parses the content of a file. The error tells the operator what to do.
-fn parse_settings(path: &str, content: &[u8]) -> Result<Map<String, Value>, String> {
+fn parse_settings(path: &str, content: Text) -> Result<Map<String, Value>, String> {
     if path.ends_with(".hcl") {
         return Err(format!(
             "HCL is not supported: run `hcl2json '{path}' > '{path}.json'`, compare the two \
@@ -381,12 +397,81 @@ fn parse_settings(path: &str, content: &[u8]) -> Result<Map<String, Value>, Stri
         ));
     }
 
-    let text = str::from_utf8(content)
-        .map_err(|error| format!("cannot be read: {error}; save it as UTF-8"))?;
+    let text = content.strict().map_err(|error| error.to_string())?;
+    let invalid = |error| format!("invalid JSON: {error}; correct or delete the file");
 
-    // Some editors put a byte order mark in front of a file that they save as UTF-8.
-    serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| format!("invalid JSON: {error}; correct or delete the file"))
+    let keys = UniqueKeys { are_fields: true };
+    keys.deserialize(&mut serde_json::Deserializer::from_str(&text)).map_err(invalid)?;
+    serde_json::from_str(&text).map_err(invalid)
+}
+
+/// Rejects JSON in which an object repeats a key. A parser keeps only the last value, and a service
+/// would be listed without one of its checks.
+#[derive(Clone, Copy)]
+struct UniqueKeys {
+    /// True if the keys are the names of fields, each of which has several spellings.
+    are_fields: bool,
+}
+
+impl<'de> DeserializeSeed<'de> for UniqueKeys {
+    type Value = ();
+
+    fn deserialize<D: de::Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for UniqueKeys {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
+        let mut seen = BTreeSet::new();
+        while let Some(key) = object.next_key::<String>()? {
+            let name = if self.are_fields { normalise(&key) } else { key.clone() };
+            let are_fields = !["meta", "nodemeta", "header"].contains(&name.as_str());
+            if !seen.insert(name) {
+                return Err(de::Error::custom(format!(
+                    "{key:?} appears twice (several checks or services go in a list, as in \
+                     \"checks\": […])"
+                )));
+            }
+            object.next_value_seed(Self { are_fields })?;
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        while list.next_element_seed(self)?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
 }
 
 /// Returns whether a text contains an id in quotes.
@@ -518,14 +603,14 @@ mod tests {
         let text = r#"{"check": {"id": "café", "service_id": "web", "ttl": "5s"}}"#;
         let read = |content: &[u8]| {
             let mut files = DefinitionFiles::default();
-            files.read_content("a.json", content, &Config::default());
+            files.read_content("a.json", Text::decode(content), &Config::default());
             files
         };
 
         let latin_1 = Vec::from_iter(text.chars().map(|character| character as u8));
         let utf_16 = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
         for files in [read(&latin_1), read(&utf_16)] {
-            assert!(files.reports[0].text.ends_with("save it as UTF-8"), "{files:?}");
+            assert!(files.reports[0].text.ends_with("save the file as UTF-8"), "{files:?}");
             assert!(files.file_with_invalid_check("web").is_some(), "{files:?}");
         }
 

@@ -30,6 +30,8 @@ use crate::registrations::{
 
 /// The shortest interval of a probe. A shorter one is raised to this.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The shortest TTL or timeout. No check could meet a shorter one, so it was meant as seconds.
+const DEADLINE_MIN: Duration = Duration::from_millis(1);
 /// The timeout of a probe whose definition has none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The shortest `DeregisterCriticalServiceAfter`. A shorter one is raised to this.
@@ -279,6 +281,10 @@ fn read_check(
         None | Some(0) => OUTPUT_LEN_MAX,
         Some(len) => len.min(OUTPUT_LEN_MAX),
     };
+    // A number means nanoseconds, which Go's clients send, but no author of a file intends.
+    if source != DefinitionSource::Request {
+        fields.require_units(&["TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter"])?;
+    }
     let deregister_after = fields.take_duration("DeregisterCriticalServiceAfter")?;
 
     let definition = CheckDefinition {
@@ -305,6 +311,8 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     fields.finish()?;
 
     match (ttl, http.or(tcp), interval) {
+        (Some(ttl), None, None) if ttl < DEADLINE_MIN => Err(too_short("TTL")),
+        (None, Some(_), Some(_)) if timeout < DEADLINE_MIN => Err(too_short("Timeout")),
         (Some(ttl), None, None) => Ok(CheckKind::Ttl(ttl)),
         (None, Some(probe), Some(interval)) => {
             probe.validate().map_err(|error| invalid_check(error.to_string()))?;
@@ -346,7 +354,11 @@ fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
 /// Reads an HTTP probe. Its other fields are taken even if the check has no URL, so that they are
 /// not rejected as unsupported.
 fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
-    let values_by_name: BTreeMap<String, Option<Vec<String>>> = fields.take_or_default("Header")?;
+    let values_by_name: BTreeMap<String, Option<Vec<String>>> =
+        fields.take_or_default("Header").map_err(|_| {
+            // The parser's own error may quote a password.
+            invalid_check(r#"give each Header a list of values, as in {"A": ["b"]}"#.to_owned())
+        })?;
     let mut headers = Vec::new();
     for (name, values) in values_by_name {
         for value in values.unwrap_or_default() {
@@ -365,6 +377,10 @@ fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
 
     let Some(url) = fields.take("HTTP")? else { return Ok(None) };
     Ok(Some(HttpProbe { url, method, headers, body, verifies_certificate, redirects }))
+}
+
+fn too_short(field: &str) -> ApiError {
+    invalid_check(format!("{field} is less than 1ms: send it with a unit, such as \"30s\""))
 }
 
 fn invalid_check(reason: String) -> ApiError {
@@ -417,6 +433,8 @@ mod tests {
             (json!({"Check": {"CheckID": "serfHealth"}}), "is reserved"),
             (json!({"Check": {"Status": "fine"}}), "Invalid check status"),
             (json!({"Check": {"TTL": -1}}), "invalid duration"),
+            (json!({"Check": {"TTL": 30}}), "with a unit"),
+            (json!({"Check": {"TCP": ":80", "Interval": "1s", "Timeout": 5}}), "with a unit"),
             (json!({"Check": {"TTL": "1s", "TCP": ":80"}}), "either a TTL"),
             (json!({"Check": {"HTTP": "ftp://host", "Interval": "1s"}}), "Invalid check"),
             (json!({"Check": {"FailuresBeforeWarning": 1}}), "must not exceed"),

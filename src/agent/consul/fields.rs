@@ -89,6 +89,17 @@ impl BodyFields {
         if duration.is_zero() { Ok(None) } else { Ok(Some(duration)) }
     }
 
+    /// Rejects these durations if they are numbers other than zero.
+    pub fn require_units(&self, names: &[&str]) -> Result<(), ApiError> {
+        let mut fields = names.iter().filter_map(|name| self.0.get(&normalise(name)));
+        match fields.find(|field| field.value.is_number() && !is_zero(&field.value)) {
+            Some(Field { name, value }) => {
+                Err(ApiError::bad(format!("{name:?} needs a unit, as in \"{value}s\"")))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Returns whether all fields have their zero value.
     pub fn are_all_zero(&self) -> bool {
         self.0.values().all(|field| is_zero(&field.value))

@@ -149,8 +149,9 @@ fn apply(
     }
 
     // A registration stays while its file has an error, because the file may merely be truncated.
-    table
-        .retain_from_files(|id, path| files.may_define(id) || has_error(Path::new(path), &reports));
+    table.retain_from_files(|id, path| {
+        files.may_define(id) || files.empty.contains(path) || has_error(Path::new(path), &reports)
+    });
 
     reports.sort_by(|left, right| left.path.cmp(&right.path));
     reports

@@ -132,7 +132,7 @@ impl HiddenArg {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PrefixPageArgs {
     /// List only items with this prefix
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", value_parser = crate::cli::connect::prefix)]
     prefix: String,
     #[command(flatten)]
     page: PageArgs,

@@ -11,6 +11,7 @@ use clap::Args;
 use quorate_api::batch::{read_command, results};
 use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Mode, Outcome, Reply};
 use quorate_client::{Call, Client};
+use quorate_input::Text;
 use serde_json::value::RawValue;
 
 use crate::cli::Exit;
@@ -53,9 +54,9 @@ fn read_commands(file: &Path) -> Result<Vec<Box<RawValue>>, UsageError> {
     let text = read_input(file)?;
 
     // A bare array of commands is accepted too.
-    let commands = match text.trim_ascii_start().first() {
-        Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(&text),
-        _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),
+    let commands = match text.trim_start().chars().next() {
+        Some('[') => serde_json::from_str::<Vec<&RawValue>>(&text),
+        _ => serde_json::from_str::<BatchBody>(&text).map(|body| body.commands),
     };
     let commands =
         commands.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
@@ -66,13 +67,13 @@ fn read_commands(file: &Path) -> Result<Vec<Box<RawValue>>, UsageError> {
     Ok(commands.into_iter().map(RawValue::to_owned).collect())
 }
 
-fn read_input(file: &Path) -> Result<Vec<u8>, UsageError> {
+fn read_input(file: &Path) -> Result<String, UsageError> {
     if file.as_os_str() == "-" {
-        let mut text = Vec::new();
-        std::io::stdin().lock().read_to_end(&mut text)?;
-        return Ok(text);
+        let mut bytes = Vec::new();
+        std::io::stdin().lock().read_to_end(&mut bytes)?;
+        return Ok(Text::decode(&bytes).strict()?);
     }
-    std::fs::read(file).map_err(|error| UsageError(format!("{}: {error}", file.display())))
+    connect::read(file)
 }
 
 fn parse_commands(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>, UsageError> {

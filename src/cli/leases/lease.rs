@@ -11,6 +11,7 @@ use quorate_api::{
     lease,
 };
 use quorate_client::{Call, Client};
+use quorate_input::list_item;
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
@@ -40,9 +41,11 @@ pub(crate) enum LeaseCommand {
         leases: Vec<LeaseId>,
         /// Exit with code 1 unless the lease still holds the entries with these fencing tokens
         #[arg(long, value_name = "TOKEN,…", value_delimiter = ',')]
+        #[arg(value_parser = list_item(str::parse::<String>))]
         token: Vec<String>,
         /// The ids of conflict records to acknowledge
         #[arg(long, value_name = "ID,…", value_delimiter = ',')]
+        #[arg(value_parser = list_item(str::parse::<RecordId>))]
         seen: Vec<RecordId>,
         #[command(flatten)]
         connect: Connect,

@@ -34,13 +34,13 @@ pub(crate) struct WatchArgs {
     #[arg(long = "name", value_name = "NAME")]
     names: Vec<Name>,
     /// Watch names with this prefix
-    #[arg(long = "name-prefix", value_name = "PREFIX")]
+    #[arg(long = "name-prefix", value_name = "PREFIX", value_parser = connect::prefix)]
     name_prefixes: Vec<String>,
     /// Watch the members of this group
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<Group>,
     /// Watch the members of groups with this prefix
-    #[arg(long = "group-prefix", value_name = "PREFIX")]
+    #[arg(long = "group-prefix", value_name = "PREFIX", value_parser = connect::prefix)]
     group_prefixes: Vec<String>,
     /// Print the current state first
     #[arg(long, conflicts_with = "after")]

@@ -101,7 +101,7 @@ impl FromStr for NodeList {
         match text {
             "leader" => Ok(Self::Leader),
             "all" => Ok(Self::All),
-            _ => match text.split(',').map(str::parse).collect() {
+            _ => match text.split(',').map(quorate_input::list_item(str::parse)).collect() {
                 Ok(ids) => Ok(Self::Ids(ids)),
                 Err(_) => Err("give node ids such as 1 or 1,2, or `leader`, or `all`"),
             },

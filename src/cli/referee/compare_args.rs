@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_input::list_item;
 use quorate_referee::{FaultChoice, FaultKind, SCENARIOS};
 use quorate_server::number;
 
@@ -18,6 +19,7 @@ pub struct CompareArgs {
         visible_alias = "mode",
         value_name = "LIST",
         value_delimiter = ',',
+        value_parser = list_item(str::parse::<String>),
         default_value = "cp,ap"
     )]
     pub systems: Vec<String>,

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_input::Text;
 use quorate_referee::{History, export, read_history};
 
 use crate::cli::Exit;
@@ -39,8 +40,9 @@ enum ExportFormat {
 /// Writes a file for each name, and prints their number.
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let shown_path = args.history.display();
-    let text =
-        fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown_path}"))?;
+    let text = Text::read(&args.history)
+        .and_then(Text::strict)
+        .with_context(|| format!("cannot read {shown_path}"))?;
     let history = read_history(&text, None)
         .with_context(|| format!("{shown_path} is not a history of names"))?;
     let (name_calls, key_calls) = match history {

@@ -10,15 +10,16 @@
 //! Not every system supports every fault, so a scenario or a choice of faults is checked before
 //! anything starts. The errors in this file are usage errors, worded for the user.
 
-use std::fs;
 use std::path::Path;
 
+use quorate_input::Text;
 use quorate_referee::{
     ActionName, Entrant, FaultChoice, FaultKind, FaultKinds, FaultPlan, Pace, SCENARIOS, Schedule,
     Settings, System, unknown_word,
 };
 
 use super::compare_args::{CompareArgs, Net, scenario_names};
+use crate::cli::connect::{UsageError, read};
 
 /// The length of each system's run, unless its faults need more time.
 const DEFAULT_SECONDS: u64 = 20;
@@ -44,8 +45,7 @@ pub(super) fn fault_plan(args: &CompareArgs, entrants: &[Entrant]) -> Result<Fau
 }
 
 fn plan_from_schedule(path: &Path) -> Result<FaultPlan, String> {
-    let text = fs::read_to_string(path)
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let text = read(path).map_err(|UsageError(reason)| reason)?;
     match Schedule::read(&text) {
         Ok(schedule) => Ok(FaultPlan::from(schedule)),
         Err(error) => {
@@ -74,7 +74,7 @@ pub(super) fn read_scenario(name: &str) -> Result<String, String> {
     }
 
     let looks_like_path = name.contains(['.', '/']);
-    match fs::read_to_string(name) {
+    match Text::read(name).and_then(Text::strict) {
         Ok(text) => Ok(text),
         Err(error) if looks_like_path => Err(format!("cannot read {name}: {error}")),
         Err(_) => Err(unknown_word("scenario", name, &scenario_names())),

@@ -17,6 +17,7 @@ use quorate_agent::{
 };
 use quorate_api::Mode;
 use quorate_client::Client;
+use quorate_input::list_item;
 use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -49,8 +50,8 @@ pub(crate) struct AgentArgs {
     node_name: Option<DnsName>,
     /// A directory with Consul's service definitions in JSON, such as /etc/consul.d (repeat for
     /// more). It is read at startup and on SIGHUP
-    #[arg(long, env = "QUORATE_CONFIG_DIR", value_name = "DIR", value_parser = parse_directory)]
-    #[arg(value_delimiter = ',')]
+    #[arg(long, env = "QUORATE_CONFIG_DIR", value_name = "DIR", value_delimiter = ',')]
+    #[arg(value_parser = list_item(parse_directory))]
     config_dir: Vec<PathBuf>,
     /// List what works in --config-dir and what does not, and exit without registering anything
     #[arg(long, requires = "config_dir")]
@@ -69,7 +70,7 @@ pub(crate) struct AgentArgs {
         env = "QUORATE_DNS",
         value_name = "ADDR",
         default_value = "127.0.0.1:8600",
-        value_parser = parse_port
+        value_parser = list_item(parse_port)
     )]
     #[arg(value_delimiter = ',')]
     dns: Vec<Port>,
@@ -95,6 +96,7 @@ pub(crate) struct AgentArgs {
     /// Cache and serve only groups and names with this prefix (repeat for more). This does not
     /// restrict keys and sessions
     #[arg(long, env = "QUORATE_PREFIX", value_delimiter = ',')]
+    #[arg(value_parser = list_item(crate::cli::connect::prefix))]
     prefix: Vec<String>,
     /// A host name that programs use to reach the Consul port (repeat for more). .example.com
     /// matches all its subdomains, and * matches any name
@@ -103,7 +105,7 @@ pub(crate) struct AgentArgs {
         env = "QUORATE_ALLOW_HOST",
         value_name = "NAME",
         value_delimiter = ',',
-        value_parser = host_pattern
+        value_parser = list_item(host_pattern)
     )]
     allow_host: Vec<String>,
     /// The memory that the agent may use, such as 128MiB. The limits on connections, blocking
@@ -215,7 +217,8 @@ impl AgentArgs {
             service_mode: self.service_mode,
             registrations: self.registrations.clone(),
             catalog: self.catalog,
-            prefixes: self.prefix.clone(),
+            // A stray comma must not add the empty prefix, which matches everything.
+            prefixes: self.prefix.iter().filter(|prefix| !prefix.is_empty()).cloned().collect(),
             allowed_hosts: self.allow_host.clone(),
             has_certificate: self.servers.has_certificate(),
             memory,

@@ -9,6 +9,7 @@ use quorate_server::{Rights, create_credential};
 use serde_json::json;
 
 use crate::cli::Exit;
+use crate::cli::connect::prefix;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CredentialCommand {
@@ -20,11 +21,11 @@ pub(crate) enum CredentialCommand {
         /// The name of the credential; a lease belongs to the credential that created it
         name: CredentialName,
         /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
-        #[arg(long, value_name = "PREFIX")]
+        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
         read: Vec<String>,
         /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
         /// all)
-        #[arg(long, value_name = "PREFIX")]
+        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
         write: Vec<String>,
         /// Allow reading exactly this name and group, such as one service (repeat for more)
         #[arg(long, value_name = "NAME")]
@@ -35,7 +36,7 @@ pub(crate) enum CredentialCommand {
         write_exact: Vec<Name>,
         /// Allow reading only the groups with this prefix, as an agent does (repeat for more; ''
         /// matches all)
-        #[arg(long, value_name = "PREFIX")]
+        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
         read_groups: Vec<String>,
         /// Allow everything, including cluster changes, fault injection and access to all leases
         #[arg(long)]

@@ -118,11 +118,14 @@ impl HealthArgs {
         let mut certificate = None;
         let mut key = None;
         if self.tls_client_ca.is_some() {
-            certificate = self.tls_cert.as_deref().map(connect::read).transpose()?;
-            key = self.tls_key.as_deref().map(connect::read).transpose()?;
+            certificate = self.tls_cert.as_deref().map(connect::read_pem).transpose()?;
+            key = self.tls_key.as_deref().map(connect::read_pem).transpose()?;
         }
         let identity = match (&certificate, &key) {
-            (Some(certificate), Some(key)) => Some(TlsIdentity { certificate, key }),
+            (Some(certificate), Some(key)) => Some(TlsIdentity {
+                certificate: certificate.as_str().as_bytes(),
+                key: key.as_str().as_bytes(),
+            }),
             _ => None,
         };
         let access = Access::default().any_server(identity)?;

@@ -20,8 +20,6 @@ use clap::Args;
 use quorate_server::number;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::local_cluster::control::PORT_VARIABLE;
-
 /// The variable in which systemd passes the address for reports.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 const POLL_PERIOD: Duration = Duration::from_millis(250);
@@ -120,43 +118,6 @@ pub(crate) fn report_failed_start() {
 pub(crate) fn report_stop(drain: Duration) {
     let needed = drain.saturating_add(STOP_TIMEOUT);
     notify(&format!("STATUS=Stopping\nEXTEND_TIMEOUT_USEC={}", needed.as_micros()));
-}
-
-/// Checks the names in a service's environment file. A misspelled `QUORATE_SEEDS` would otherwise
-/// bootstrap a second cluster, and a misspelled `QUORATE_CREDENTIALS` would admit everybody.
-///
-/// A variable of another command is only a warning, because a shell may read the same file.
-pub(crate) fn check_variables(program: &clap::Command, command: &str) -> Result<(), String> {
-    let advice = format!("correct or remove it (`quorate {command} --help` lists the settings)");
-    let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
-    for name in names.filter(|name| name.starts_with("QUORATE_")) {
-        if program.find_subcommand(command).is_some_and(|own| reads_variable(own, &name)) {
-            continue;
-        }
-
-        // On a server, a variable for a client's access token is most likely a typo for
-        // `QUORATE_CREDENTIALS`.
-        let is_likely_typo =
-            name.starts_with("QUORATE_CREDENTIAL") && env::var_os("QUORATE_CREDENTIALS").is_none();
-        if is_likely_typo || !reads_variable(program, &name) {
-            return Err(format!("{name} is not a setting of `quorate {command}`: {advice}"));
-        }
-        tracing::warn!("{name} has no effect on `quorate {command}`: {advice}");
-    }
-    Ok(())
-}
-
-/// Returns whether a command or one of its subcommands reads an environment variable.
-fn reads_variable(command: &clap::Command, name: &str) -> bool {
-    // These two have no flag, and every command that takes endpoints reads them.
-    let declared = if ["QUORATE_CREDENTIAL", PORT_VARIABLE].contains(&name) {
-        "QUORATE_ENDPOINTS"
-    } else {
-        name
-    };
-
-    command.get_arguments().any(|argument| argument.get_env() == Some(OsStr::new(declared)))
-        || command.get_subcommands().any(|subcommand| reads_variable(subcommand, name))
 }
 
 /// Sends a report, if there is a service manager. A failure is only logged.

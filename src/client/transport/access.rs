@@ -52,7 +52,7 @@ impl Access {
     /// Trusts servers whose certificates chain to one of these roots (PEM). `identity` is presented
     /// to servers that require a client certificate.
     pub fn tls(self, roots: &[u8], identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
-        self.tls_from(Some(Source::Bytes(roots.to_vec())), identity.map(TlsIdentity::sources))
+        self.tls_from(Some(Source::decode(roots)), identity.map(TlsIdentity::sources))
     }
 
     /// Trusts servers whose certificates chain to one of the roots in a file (PEM). The file is
@@ -67,9 +67,9 @@ impl Access {
         self.tls_from(None, identity.map(TlsIdentity::sources))
     }
 
-    /// Sends the access token that is in a file, without the white space around it.
+    /// Sends the access token that is in a file.
     pub(crate) fn credential_file(mut self, path: PathBuf) -> Result<Self, AccessError> {
-        let parse = |files: &[Vec<u8>]| AccessToken::new(String::from_utf8_lossy(&files[0]).trim());
+        let parse = |files: &[String]| AccessToken::new(&files[0]);
         self.credential = Reloadable::load(vec![Source::File(path)], parse)?;
         Ok(self)
     }
@@ -99,8 +99,10 @@ impl fmt::Debug for Access {
 pub struct AccessToken(pub(super) Option<HeaderValue>);
 
 impl AccessToken {
-    /// Creates an access token, which must consist of visible ASCII characters.
+    /// Creates an access token, which must consist of visible ASCII characters. White space around
+    /// it is ignored.
     pub fn new(token: &str) -> Result<Self, AccessError> {
+        let token = quorate_input::trim(token);
         if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(AccessError::Token);
         }
@@ -131,8 +133,8 @@ pub struct TlsIdentity<'a> {
 impl TlsIdentity<'_> {
     fn sources(self) -> IdentitySources {
         IdentitySources {
-            certificate: Source::Bytes(self.certificate.to_vec()),
-            key: Source::Bytes(self.key.to_vec()),
+            certificate: Source::decode(self.certificate),
+            key: Source::decode(self.key),
         }
     }
 }
@@ -150,7 +152,7 @@ mod tests {
 
     #[test]
     fn invalid_access_tokens_and_ca_certificates_are_rejected() {
-        for token in ["", "a b", "a\n", "ä"] {
+        for token in ["", "a b", "a\nb", "ä"] {
             assert_eq!(
                 Access::default().credential(token).err(),
                 Some(AccessError::Token),

@@ -66,7 +66,11 @@ impl fmt::Debug for Tls {
 impl Endpoint {
     /// Parses a URL. A bare `HOST:PORT` uses TLS if CA certificates are configured.
     pub fn parse(url: &str, access: &Access) -> Result<Self, UrlError> {
-        let malformed = || UrlError::Malformed { url: url.to_owned() };
+        // A password before an `@` must not appear in the error.
+        let malformed = || match url.rsplit_once('@') {
+            Some((_, host)) => UrlError::Malformed { url: format!("…@{host}") },
+            None => UrlError::Malformed { url: url.to_owned() },
+        };
         let uri: Uri = url.parse().map_err(|_| malformed())?;
         let authority = server_authority(&uri).ok_or_else(malformed)?;
 

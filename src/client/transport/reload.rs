@@ -9,10 +9,12 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, fs, io};
 
+use quorate_input::Text;
+
 use crate::error::AccessError;
 
 /// A function that parses a value. It gets the content of each source, in the order of the sources.
-type Parse<T> = fn(&[Vec<u8>]) -> Result<T, AccessError>;
+type Parse<T> = fn(&[String]) -> Result<T, AccessError>;
 
 /// A value that is either fixed, or read from its files whenever it is used. A value may have
 /// several files, such as a certificate and its key.
@@ -34,7 +36,7 @@ struct Loaded<T> {
     value: T,
     /// The result of the last read, valid or not. Only a different result is parsed and logged, so
     /// that a broken file causes one warning, and not one for each request.
-    contents: Result<Vec<Vec<u8>>, AccessError>,
+    contents: Result<Vec<String>, AccessError>,
 }
 
 impl<T: Clone> Reloadable<T> {
@@ -45,7 +47,7 @@ impl<T: Clone> Reloadable<T> {
         let contents = read_all(&sources)?;
         let value = parse(&contents)?;
 
-        if sources.iter().all(|source| matches!(source, Source::Bytes(_))) {
+        if sources.iter().all(|source| matches!(source, Source::Text(_))) {
             return Ok(Self::Fixed(value));
         }
         let loaded = Mutex::new(Loaded { value, contents: Ok(contents) });
@@ -108,11 +110,15 @@ impl<T: Default> Default for Reloadable<T> {
 /// The origin of an access token, a certificate or a key.
 #[derive(Clone)]
 pub(crate) enum Source {
-    Bytes(Vec<u8>),
+    Text(String),
     File(PathBuf),
 }
 
 impl Source {
+    pub fn decode(bytes: &[u8]) -> Self {
+        Self::Text(Text::decode(bytes).lossy())
+    }
+
     /// Returns a source that can be read repeatedly. A pipe, such as `/dev/stdin`, is read now.
     fn make_repeatable(self) -> Result<Self, AccessError> {
         let Self::File(path) = self else { return Ok(self) };
@@ -121,14 +127,14 @@ impl Source {
             // The process may change its working directory later.
             path::absolute(&path).map(Self::File)
         } else {
-            fs::read(&path).map(Self::Bytes)
+            Text::read(&path).map(|text| Self::Text(text.lossy()))
         };
         source.map_err(|error| AccessError::File { path, error: error.into() })
     }
 
-    fn read(&self) -> Result<Vec<u8>, AccessError> {
+    fn read(&self) -> Result<String, AccessError> {
         match self {
-            Self::Bytes(bytes) => Ok(bytes.clone()),
+            Self::Text(text) => Ok(text.clone()),
             Self::File(path) => read_regular_file(path)
                 .map_err(|error| AccessError::File { path: path.clone(), error: error.into() }),
         }
@@ -136,20 +142,20 @@ impl Source {
 
     fn path(&self) -> Option<String> {
         match self {
-            Self::Bytes(_) => None,
+            Self::Text(_) => None,
             Self::File(path) => Some(path.display().to_string()),
         }
     }
 }
 
-fn read_all(sources: &[Source]) -> Result<Vec<Vec<u8>>, AccessError> {
+fn read_all(sources: &[Source]) -> Result<Vec<String>, AccessError> {
     sources.iter().map(Source::read).collect()
 }
 
 /// Reads a file, unless it has been replaced by something like a pipe, which could block forever.
-fn read_regular_file(path: &Path) -> io::Result<Vec<u8>> {
+fn read_regular_file(path: &Path) -> io::Result<String> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    fs::read(path)
+    Text::read(path).map(Text::lossy)
 }

@@ -6,15 +6,22 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use quorate_input::Pem;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use tokio_rustls::rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
+use x509_cert::ext::pkix::ExtendedKeyUsage;
 
 use super::reload::{Reloadable, Source};
 use crate::error::{AccessError, BoxedError, IoError};
@@ -105,26 +112,22 @@ impl TlsSettings {
 }
 
 /// Parses one file of CA certificates.
-fn parse_roots(files: &[Vec<u8>]) -> Result<Verifier, AccessError> {
+fn parse_roots(files: &[String]) -> Result<Verifier, AccessError> {
+    let roots = Pem::new(&files[0]).certificates().map_err(bad_roots)?;
     let mut store = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(&files[0]) {
-        store.add(root.map_err(bad_roots)?).map_err(bad_roots)?;
-    }
-    if store.is_empty() {
-        return Err(bad_roots("the file has no certificate"));
+    for root in &roots {
+        store.add(root.clone()).map_err(bad_roots)?;
     }
 
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build();
-    Ok(verifier.map_err(bad_roots)?)
+    Ok(Arc::new(RootsVerifier { standard: verifier.map_err(bad_roots)?, roots }))
 }
 
 /// Parses two files: a certificate chain, and its key. Fails if they do not belong together.
-fn parse_identity(files: &[Vec<u8>]) -> Result<Identity, AccessError> {
-    let chain = CertificateDer::pem_slice_iter(&files[0])
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(bad_identity)?;
-    let key = PrivateKeyDer::from_pem_slice(&files[1]).map_err(bad_identity)?;
+fn parse_identity(files: &[String]) -> Result<Identity, AccessError> {
+    let chain = Pem::new(&files[0]).certificates().map_err(bad_identity)?;
+    let key = Pem::new(&files[1]).private_key().map_err(bad_identity)?;
     let certified =
         CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(bad_identity)?;
     Ok(Arc::new(SingleCertAndKey::from(certified)))
@@ -136,6 +139,75 @@ fn bad_roots(reason: impl Into<BoxedError>) -> AccessError {
 
 fn bad_identity(reason: impl Into<BoxedError>) -> AccessError {
     AccessError::Identity(IoError::other(reason))
+}
+
+/// The standard verifier, except that a server may present a self-signed root as its own
+/// certificate. `openssl req -x509` marks such a certificate as a CA, which rustls rejects.
+#[derive(Debug)]
+struct RootsVerifier {
+    standard: Arc<WebPkiServerVerifier>,
+    roots: Vec<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for RootsVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let error = match self.standard.verify_server_cert(leaf, chain, name, ocsp_response, now) {
+            Err(error @ rustls::Error::InvalidCertificate(CertificateError::Other(_))) => error,
+            result => return result,
+        };
+        let Ok(certificate) = Certificate::from_der(leaf) else { return Err(error) };
+        let fields = certificate.tbs_certificate();
+        if fields.issuer() != fields.subject() {
+            return Err(error);
+        }
+        if !self.roots.contains(leaf) {
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+
+        // The standard verifier has stopped at its first error, so any check may be outstanding.
+        let validity = fields.validity();
+        if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+            return Err(CertificateError::NotValidYet.into());
+        }
+        if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+            return Err(CertificateError::Expired.into());
+        }
+        let usage = fields.get_extension::<ExtendedKeyUsage>().map_err(|_| error)?;
+        if usage.is_some_and(|(_, usage)| !usage.0.contains(&ID_KP_SERVER_AUTH)) {
+            return Err(CertificateError::InvalidPurpose.into());
+        }
+        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.standard.verify_tls12_signature(message, leaf, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.standard.verify_tls13_signature(message, leaf, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.standard.supported_verify_schemes()
+    }
 }
 
 /// A verifier that accepts any server.
@@ -153,7 +225,7 @@ impl ServerCertVerifier for AnyServer {
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
-    ) -> Result<ServerCertVerified, tokio_rustls::rustls::Error> {
+    ) -> Result<ServerCertVerified, rustls::Error> {
         Ok(ServerCertVerified::assertion())
     }
 
@@ -162,7 +234,7 @@ impl ServerCertVerifier for AnyServer {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, tokio_rustls::rustls::Error> {
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
         Ok(HandshakeSignatureValid::assertion())
     }
 
@@ -171,7 +243,7 @@ impl ServerCertVerifier for AnyServer {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, tokio_rustls::rustls::Error> {
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
         Ok(HandshakeSignatureValid::assertion())
     }
 

@@ -25,7 +25,10 @@ pub struct ClusterKeys(Vec<[u8; KEY_LEN]>);
 /// An error in a cluster key file. The message never quotes the file, which is secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterKeysError {
-    #[error("line {line}: expected 32 random bytes in hex or base64 (openssl rand -hex 32)")]
+    #[error(
+        "line {line}: expected 32 random bytes in hex or base64 (openssl rand -hex 32), with each \
+         key on a line of its own"
+    )]
     Malformed { line: usize },
     #[error(
         "it is empty: expected a line of 32 random bytes in hex or base64 (openssl rand -hex 32)"
@@ -39,11 +42,8 @@ impl ClusterKeys {
     /// Parses one key per line. Empty lines and lines that begin with `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, ClusterKeysError> {
         let mut keys = Vec::new();
-        for (index, line) in text.lines().map(str::trim).enumerate() {
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-            keys.push(decode_key(line).ok_or(ClusterKeysError::Malformed { line: index + 1 })?);
+        for (line, text) in quorate_input::lines(text) {
+            keys.push(decode_key(text).ok_or(ClusterKeysError::Malformed { line })?);
         }
 
         match keys.len() {

@@ -14,8 +14,9 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
+use quorate_input::{Pem, Text};
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -25,7 +26,6 @@ use tokio_rustls::rustls::client::{
 use tokio_rustls::rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{
@@ -47,8 +47,6 @@ use crate::env::network::{ReadHalf, WriteHalf};
 pub enum TlsError {
     #[error("cannot read {file}: {source}")]
     Unreadable { file: String, source: io::Error },
-    #[error("{file} has no {what} in PEM form")]
-    Missing { file: String, what: &'static str },
     /// The file's content is malformed, or cannot be used for its purpose.
     #[error("{file}: {reason}")]
     Unfit { file: String, reason: String },
@@ -130,14 +128,7 @@ fn explain_own_defect(error: &rustls::Error, usage: &str) -> Option<String> {
 
 /// Reads a certificate chain, which begins with the node's own certificate.
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = read_file(file)?;
-    let chain = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|e| unfit_error(file, e))?;
-    if chain.is_empty() {
-        return Err(TlsError::Missing { file: file.display().to_string(), what: "certificate" });
-    }
-    Ok(chain)
+    read_pem(file)?.certificates().map_err(|e| unfit_error(file, e))
 }
 
 /// Returns the earliest expiry time of the certificates in a file, in seconds since 1970.
@@ -150,9 +141,7 @@ pub fn expiry(file: &Path) -> Option<u64> {
 }
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    // Omit the cause, because its text might quote a part of the key.
-    PrivateKeyDer::from_pem_slice(&read_file(file)?)
-        .map_err(|_| TlsError::Missing { file: file.display().to_string(), what: "private key" })
+    read_pem(file)?.private_key().map_err(|e| unfit_error(file, e))
 }
 
 /// Reads the CA certificates in a file. There are several during a CA rotation.
@@ -168,10 +157,10 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
-    #[allow(clippy::disallowed_methods, reason = "certificates are left out of the simulation")]
-    fs::read(file)
-        .map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
+fn read_pem(file: &Path) -> Result<Pem, TlsError> {
+    let text = Text::read(file)
+        .map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })?;
+    Ok(Pem::new(&text.lossy()))
 }
 
 fn unfit_error(file: &Path, reason: impl ToString) -> TlsError {

@@ -22,6 +22,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_api::Mode;
 use quorate_api::injected_bugs::InjectedBugs;
+use quorate_input::list_item;
 
 use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
@@ -71,7 +72,7 @@ pub struct ServeArgs {
         env = "QUORATE_SEEDS",
         value_name = "HOST:PORT,…",
         value_delimiter = ',',
-        value_parser = peer_address
+        value_parser = list_item(peer_address)
     )]
     pub seeds: Vec<String>,
     /// Bootstrap a cluster when --seeds resolves to exactly N empty servers [default: the number of
@@ -174,6 +175,7 @@ pub struct ServeArgs {
     pub max_streams: Option<u32>,
     /// A web origin whose pages may send requests to this server (can be repeated)
     #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
+    #[arg(value_parser = list_item(str::parse::<String>))]
     pub allow_origin: Vec<String>,
     /// A host name that clients may use for this server, if it has neither TLS nor credentials (can
     /// be repeated). .example.com matches all subdomains, and * matches any name
@@ -182,7 +184,7 @@ pub struct ServeArgs {
         env = "QUORATE_ALLOW_HOST",
         value_name = "NAME",
         value_delimiter = ',',
-        value_parser = host_pattern
+        value_parser = list_item(host_pattern)
     )]
     pub allow_host: Vec<String>,
     #[command(flatten)]

@@ -66,7 +66,6 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
     const EXPECTED: &str =
         "expected a name without scheme or port, such as registry.example.com or .example.com";
 
-    let text = text.trim();
     if text == "*" {
         return Ok(text.to_owned());
     }

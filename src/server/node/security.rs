@@ -13,17 +13,12 @@
 //! [`SecurityArgs`] has the flags as they were typed, and [`Security`] the validated settings. The
 //! files are loaded through a [`FileReloader`], so that they can be renewed while the node runs.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "certificates and files of credentials are left out of the simulation"
-)]
-
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_input::Text;
 
 use super::flags::number;
 use super::reload::{FileReloader, Validation};
@@ -303,7 +298,7 @@ impl Security {
         // Keeping the old credentials would keep the deleted token valid. So the reloader
         // *salvages* an invalid file: it puts the valid lines into effect.
         let path = file.clone();
-        let salvage = move || Credentials::salvage(&read_lossy(&path).ok()?);
+        let salvage = move || Credentials::salvage(&Text::read(&path).ok()?.lossy());
 
         let current =
             reloader.watch_with_salvage("credentials", vec![file.clone()], read, salvage)?;
@@ -335,19 +330,13 @@ fn load_http_tls(
 }
 
 fn read_cluster_keys(file: &Path) -> Result<ClusterKeys, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+    let text = Text::read(file).map_err(|error| error.to_string())?.lossy();
     ClusterKeys::parse(&text).map_err(|error| error.to_string())
 }
 
 fn read_credentials(file: &Path) -> Result<Credentials, String> {
-    let text = read_lossy(file).map_err(|error| error.to_string())?;
+    let text = Text::read(file).map_err(|error| error.to_string())?.lossy();
     Credentials::parse(&text).map_err(|error| error.to_string())
-}
-
-/// Reads a text file, and replaces invalid UTF-8, so that one bad byte spoils only its own line.
-fn read_lossy(file: &Path) -> std::io::Result<String> {
-    let bytes = std::fs::read(file)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Records in the metrics when the certificate of a flag expires.

@@ -25,6 +25,7 @@ use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use subtle::{ConditionallySelectable, ConstantTimeEq};
 
 use super::principal::{Principal, Rights, TokenHash};
@@ -72,8 +73,8 @@ impl Revocation {
 /// line, which might contain an access token.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
-    #[error("line {line}: not a credential; `quorate credential new NAME` prints one")]
-    Malformed { line: usize },
+    #[error("line {line}: not a credential: {reason}; `quorate credential new NAME` prints one")]
+    Malformed { line: usize, reason: String },
     #[error("line {line}: sha256 must be 64 hexadecimal digits")]
     NoHash { line: usize },
     #[error("line {line}: the same access token as on an earlier line")]
@@ -153,11 +154,8 @@ impl Credentials {
         // An invalid line does not end the parsing, because `salvage` needs the lines after it.
         let mut parser = Parser::default();
         let mut first_error = None;
-        for (index, text) in text.lines().map(str::trim).enumerate() {
-            if text.is_empty() || text.starts_with('#') {
-                continue;
-            }
-            let added = parser.add_line(index + 1, text);
+        for (line, text) in quorate_input::lines(text) {
+            let added = parser.add_line(line, text);
             if first_error.is_none() {
                 first_error = added.err();
             }
@@ -221,11 +219,34 @@ struct Parser {
 }
 
 impl Parser {
-    /// Adds the credential on the line with this number. An invalid line changes nothing.
-    fn add_line(&mut self, line: usize, text: &str) -> Result<(), CredentialsError> {
-        // The parser's own error is discarded, because it may quote an access token.
+    /// Adds the credentials on the line with this number, up to its first error. There are several
+    /// if `>>` has appended to a file without a final newline, which must not revoke the first.
+    fn add_line(&mut self, line: usize, mut text: &str) -> Result<(), CredentialsError> {
+        let malformed = |reason| CredentialsError::Malformed { line, reason };
+        while !text.is_empty() && !text.starts_with('#') {
+            if text.starts_with(TOKEN_PREFIX) {
+                return Err(malformed("this is an access token, so delete it".to_owned()));
+            }
+
+            // Unlike an error in the types, an error in the syntax quotes nothing.
+            let json = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text))
+                .map_err(|error| {
+                    let reason = error.to_string().replace(" at line 1 ", " at ");
+                    malformed(format!("invalid JSON ({reason})"))
+                })?;
+            let fields = serde_path_to_error::deserialize(json)
+                .map_err(|error| malformed(explain_field(error.path())))?;
+
+            self.add(line, fields)?;
+            text = quorate_input::trim(&text[json.get().len()..]);
+        }
+        Ok(())
+    }
+
+    /// Adds one credential. An invalid credential changes nothing.
+    fn add(&mut self, line: usize, fields: Line) -> Result<(), CredentialsError> {
         let Line { name, sha256, read, write, read_exact, write_exact, read_groups, admin } =
-            serde_json::from_str(text).map_err(|_| CredentialsError::Malformed { line })?;
+            fields;
         let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
 
         let hash = parse_hash(&sha256).ok_or(CredentialsError::NoHash { line })?;
@@ -244,6 +265,23 @@ impl Parser {
 
         self.entries.push((hash, principal.with_token(hash)));
         Ok(())
+    }
+}
+
+/// Says what a rejected field has to be. The parser's own error may quote an access token.
+fn explain_field(path: &serde_path_to_error::Path) -> String {
+    let Some(field) = path.iter().next().map(ToString::to_string) else {
+        return "it must be an object with name and sha256, and with no field twice".to_owned();
+    };
+    match field.as_str() {
+        "name" => "name must be 1 to 128 visible ASCII characters".to_owned(),
+        "sha256" => "sha256 must be a string".to_owned(),
+        "read" | "write" | "read_groups" => format!("{field} must be a list of prefixes"),
+        "read_exact" | "write_exact" => format!("{field} must be a list of names"),
+        "admin" => "admin must be true or false".to_owned(),
+        _ => "the only fields are name, sha256, read, write, read_exact, write_exact, read_groups \
+              and admin"
+            .to_owned(),
     }
 }
 
@@ -335,26 +373,45 @@ mod tests {
             "a token that is being changed"
         );
         let wider = line("");
-        let name = "team".parse().unwrap();
         for (text, expected) in [
-            (String::new(), CredentialsError::Empty),
-            ("# none".to_owned(), CredentialsError::Empty),
-            (format!("{good}\nquorate_secret"), CredentialsError::Malformed { line: 2 }),
-            (
-                r#"{"name":"a","token":"quorate_secret"}"#.to_owned(),
-                CredentialsError::Malformed { line: 1 },
-            ),
-            (
-                r#"{"name":"a","sha256":"quorate_secret"}"#.to_owned(),
-                CredentialsError::NoHash { line: 1 },
-            ),
-            (format!("{good}\n{good}"), CredentialsError::SameToken { line: 2 }),
-            (format!("{good}\n{wider}"), CredentialsError::OtherRights { line: 2, name }),
+            ("", "no credential"),
+            ("# none", "no credential"),
+            (&format!("{good}\nquorate_secret"), "line 2: not a credential: this is an access"),
+            (r#"{"name":"a" "secret"}"#, "expected `,` or `}` at column 13"),
+            (r#""quorate_secret""#, "an object with name and sha256"),
+            (r#"{"name":"a","quorate_secret":1}"#, "the only fields are"),
+            (r#"{"name":"a","write":"quorate_secret"}"#, "write must be a list"),
+            (r#"{"name":"a","sha256":"quorate_secret"}"#, "line 1: sha256 must be 64"),
+            (&format!("{good}\n{good}"), "line 2: the same access token"),
+            (&format!("{good}\n{wider}"), "line 2: team is already listed"),
         ] {
-            let error = Credentials::parse(&text).err().unwrap();
-            assert_eq!(error, expected, "{text}");
-            assert!(!error.to_string().contains("secret"));
+            let error = Credentials::parse(text).err().unwrap().to_string();
+            assert!(error.contains(expected) && !error.contains("secret"), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn appending_to_a_file_without_a_final_newline_revokes_nothing() {
+        let [old, new] = ["old", "new"].map(|name| create_credential(&rights(name, "")));
+        for appended in [
+            new.line.clone(),
+            format!("# a comment\n{}", new.line),
+            format!("\u{feff}{}", new.line),
+            format!("{}\n{}", new.token, new.line),
+        ] {
+            let credentials = Credentials::salvage(&format!("{}{appended}", old.line)).unwrap();
+            for token in [&old.token, &new.token] {
+                assert!(credentials.find(token.as_bytes()).is_some(), "{appended}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_rejection_names_the_star_in_a_prefix() {
+        let team = create_credential(&rights("team", "team/*"));
+        let credentials = Credentials::parse(&team.line).unwrap();
+        let error = credentials.find(team.token.as_bytes()).unwrap().check_write("team/a");
+        assert!(error.unwrap_err().to_string().contains("remove the star"));
     }
 
     #[test]

@@ -259,24 +259,24 @@ impl Principal {
 
     /// Rejects a group that the client may not read.
     pub fn check_read_group(&self, group: &str) -> Result<(), Forbidden> {
-        check(self.may_read_group(group), "read", group)
+        self.check(self.may_read_group(group), "read", group)
     }
 
     /// Rejects a name that the client may not read.
     pub fn check_read(&self, key: &str) -> Result<(), Forbidden> {
-        check(self.may_read(key), "read", key)
+        self.check(self.may_read(key), "read", key)
     }
 
     /// Rejects a name or group that the client may not write.
     pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
         let is_allowed =
             self.may_write_prefix(key) || self.writable_exact().any(|exact| exact == key);
-        check(is_allowed, "write", key)
+        self.check(is_allowed, "write", key)
     }
 
     /// Rejects a prefix unless the client may write everything that begins with it.
     pub fn check_write_prefix(&self, prefix: &str) -> Result<(), Forbidden> {
-        check(self.may_write_prefix(prefix), "write the prefix", prefix)
+        self.check(self.may_write_prefix(prefix), "write the prefix", prefix)
     }
 
     fn may_write_prefix(&self, prefix: &str) -> bool {
@@ -342,11 +342,18 @@ impl Principal {
             | Query::Leases { .. } => self.check_known(),
         }
     }
-}
 
-/// Returns the error "this credential may not `verb` `key`", unless that is allowed.
-fn check(is_allowed: bool, verb: &'static str, key: &str) -> Result<(), Forbidden> {
-    if is_allowed { Ok(()) } else { Err(Forbidden(format!("{verb} {key:?}"))) }
+    /// Returns the error "this credential may not `verb` `key`", unless that is allowed.
+    fn check(&self, is_allowed: bool, verb: &'static str, key: &str) -> Result<(), Forbidden> {
+        if is_allowed {
+            return Ok(());
+        }
+
+        let lists = self.rights().map(|rights| [&rights.read, &rights.write, &rights.read_groups]);
+        let has_star = lists.into_iter().flatten().flatten().any(|prefix| prefix.ends_with('*'));
+        let advice = if has_star { "; a prefix is not a pattern, so remove the star" } else { "" };
+        Err(Forbidden(format!("{verb} {key:?}{advice}")))
+    }
 }
 
 #[cfg(test)]

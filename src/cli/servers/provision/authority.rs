@@ -3,21 +3,21 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_input::{Pem, PemError};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedKey, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{self, RootCertStore};
 use x509_cert::der::{Decode, Tag, Tagged};
 use x509_cert::ext::pkix;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::cli::connect::{UsageError, read};
+use crate::cli::connect::{UsageError, read_pem};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_DAYS: u32 = 3_650;
@@ -27,7 +27,7 @@ const SERVER_DAYS: u32 = 365;
 pub struct Authority {
     /// The content of the servers' CA file. Besides this CA, it may have the CAs above it, or
     /// another one during a rotation.
-    roots_pem: Vec<u8>,
+    roots_pem: Pem,
     issuer: Issuer<'static, KeyPair>,
     /// True if another CA has signed this one.
     is_intermediate: bool,
@@ -40,22 +40,28 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
 
         let key = KeyPair::generate()?;
-        let roots_pem = params.self_signed(&key)?.pem().into_bytes();
+        let roots_pem = Pem::new(&params.self_signed(&key)?.pem());
         Ok(Self { roots_pem, issuer: Issuer::new(params, key), is_intermediate: false })
     }
 
     /// Reads the CA that has the key in `key_file`, from among the certificates in `roots_file`.
     pub fn read(roots_file: &Path, key_file: &Path) -> Result<Self, UsageError> {
         let key = read_key(key_file)?;
-        let roots_pem = read(roots_file)?;
+        let roots_pem = read_pem(roots_file)?;
         let invalid = |reason: &str| UsageError(format!("{}: {reason}", roots_file.display()));
 
         // Some tools keep a certificate and its key in one file.
-        if String::from_utf8_lossy(&roots_pem).contains("PRIVATE KEY") {
+        if roots_pem.as_str().contains("PRIVATE KEY") {
             return Err(invalid("all servers get this file, so remove the private key from it"));
         }
 
-        let Some(certificate) = find_certificate(&roots_pem, &key) else {
+        let mut certificates = Vec::new();
+        for der in roots_pem.certificates().map_err(|e| invalid(&e.to_string()))? {
+            certificates.push(
+                Certificate::from_der(&der).map_err(|_| invalid(&PemError::Damaged.to_string()))?,
+            );
+        }
+        let Some(certificate) = find_certificate(&certificates, &key) else {
             let key_file = key_file.display();
             return Err(invalid(&format!(
                 "it has no certificate (PEM) for the key {key_file}: pass the CA's key as --ca-key"
@@ -63,20 +69,26 @@ impl Authority {
         };
         let fields = certificate.tbs_certificate();
         let params = issuer_params(fields).map_err(|e| invalid(&e.0))?;
+        if !leads_to_root(fields, &certificates, certificates.len()) {
+            return Err(invalid(
+                "many clients reject an intermediate CA without its root: append the certificates \
+                 above it to this file",
+            ));
+        }
         let is_intermediate = fields.issuer() != fields.subject();
         Ok(Self { roots_pem, issuer: Issuer::new(params, key), is_intermediate })
     }
 
-    pub fn roots_pem(&self) -> &[u8] {
-        &self.roots_pem
+    pub fn roots_pem(&self) -> &str {
+        self.roots_pem.as_str()
     }
 
     /// Returns the content of a server's certificate file. A client that trusts only the root CA
     /// needs the intermediate CAs from the server.
-    pub fn chain_pem(&self, certificate: &rcgen::Certificate) -> Vec<u8> {
-        let mut chain = certificate.pem().into_bytes();
+    pub fn chain_pem(&self, certificate: &rcgen::Certificate) -> String {
+        let mut chain = certificate.pem();
         if self.is_intermediate {
-            chain.extend(&self.roots_pem);
+            chain += self.roots_pem();
         }
         chain
     }
@@ -105,7 +117,7 @@ impl Authority {
         let cert = params.signed_by(&signing_key, &self.issuer)?;
 
         // The operator's own CA may have name constraints, or a subject that rcgen cannot express.
-        self.verify(cert.der()).map_err(|error| {
+        self.verify(cert.der()).map_err(|UsageError(error)| {
             format!(
                 "servers would reject a certificate that this command signs with this CA \
                  ({error}): use another CA, or issue the certificates with your own tools"
@@ -114,13 +126,16 @@ impl Authority {
         Ok(CertifiedKey { cert, signing_key })
     }
 
-    fn verify(&self, certificate: &CertificateDer) -> Result<(), rustls::Error> {
+    fn verify(&self, certificate: &CertificateDer) -> Result<(), UsageError> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&self.roots_pem).flatten());
+        for root in self.roots_pem.certificates()? {
+            roots.add(root)?;
+        }
 
         let parsed = ParsedCertificate::try_from(certificate)?;
         let algorithms = ring::default_provider().signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), algorithms)
+        let now = UnixTime::now();
+        Ok(verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms)?)
     }
 }
 
@@ -141,12 +156,14 @@ fn new_params(
 }
 
 fn read_key(file: &Path) -> Result<KeyPair, UsageError> {
-    let pem = read(file)
+    let pem = read_pem(file)
         .map_err(|UsageError(reason)| format!("{reason}: pass the CA's key as --ca-key"))?;
 
-    // Omit the cause, because its text might quote a part of the key.
-    let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).ok();
-    der.and_then(|der| KeyPair::try_from(&der).ok()).ok_or_else(|| {
+    let key = match pem.private_key() {
+        Ok(PrivateKeyDer::Pkcs8(der)) => KeyPair::try_from(&der).ok(),
+        _ => None,
+    };
+    key.ok_or_else(|| {
         let file = file.display();
         UsageError(format!(
             "{file} has no unencrypted RSA, P-256, P-384 or Ed25519 key in PKCS #8 form: convert \
@@ -155,9 +172,18 @@ fn read_key(file: &Path) -> Result<KeyPair, UsageError> {
     })
 }
 
-fn find_certificate(pem: &[u8], key: &KeyPair) -> Option<Certificate> {
-    let ders = CertificateDer::pem_slice_iter(pem).flatten();
-    ders.filter_map(|der| Certificate::from_der(&der).ok()).find(|certificate| {
+/// Returns whether at most `steps` of the certificates lead from a CA to a self-signed one.
+fn leads_to_root(ca: &TbsCertificate, certificates: &[Certificate], steps: usize) -> bool {
+    if ca.issuer() == ca.subject() {
+        return true;
+    }
+    let all = certificates.iter().map(Certificate::tbs_certificate);
+    let mut issuers = all.filter(|other| other.subject() == ca.issuer());
+    steps > 0 && issuers.any(|issuer| leads_to_root(issuer, certificates, steps - 1))
+}
+
+fn find_certificate<'a>(certificates: &'a [Certificate], key: &KeyPair) -> Option<&'a Certificate> {
+    certificates.iter().find(|certificate| {
         let info = certificate.tbs_certificate().subject_public_key_info();
         info.subject_public_key.raw_bytes() == key.public_key_raw()
     })

@@ -69,8 +69,8 @@ pub(crate) struct ProvisionArgs {
 /// The secrets that all servers of a cluster share.
 struct Secrets {
     authority: Authority,
-    cluster_key: Vec<u8>,
-    credentials: Vec<u8>,
+    cluster_key: String,
+    credentials: String,
 }
 
 pub(crate) fn run(args: &ProvisionArgs) -> anyhow::Result<Exit> {
@@ -154,11 +154,11 @@ fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, Us
     files.add("ca.crt", authority.roots_pem());
 
     let digits = rand::random::<[u8; 32]>().map(|byte| format!("{byte:02x}"));
-    let cluster_key = format!("{}\n", digits.concat()).into_bytes();
+    let cluster_key = format!("{}\n", digits.concat());
     files.add("cluster.key", cluster_key.clone());
 
     let admin = create_credential(&Rights { admin: true, ..Rights::none("admin".parse()?) });
-    let credentials = format!("{}\n", admin.line).into_bytes();
+    let credentials = format!("{}\n", admin.line);
     files.add("admin.token", format!("{}\n", admin.token));
     files.add("credentials", credentials.clone());
 
@@ -169,6 +169,8 @@ fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, Us
 /// would not accept it.
 fn read_secrets(args: &ProvisionArgs) -> Result<Secrets, UsageError> {
     let dir = &args.dir;
+    // The operator may append to the copies on the machines.
+    let read = |file: &Path| read(file).map(|text| format!("{}\n", text.trim_end()));
     let cluster_key = read(&dir.join("cluster.key")).map_err(|UsageError(reason)| {
         format!("{reason}: pass a new directory, or one that this command has created")
     })?;
@@ -199,7 +201,7 @@ fn read_servers(args: &ProvisionArgs) -> Result<Vec<Machine>, UsageError> {
         let file = file.display();
         UsageError(format!("{file} must have a line NAME=HOST for each server: {reason}"))
     };
-    let text = fs::read_to_string(&file).map_err(|error| invalid(error.to_string()))?;
+    let text = read(&file).map_err(|UsageError(reason)| invalid(reason))?;
     let parse =
         |line: &str| line.parse::<Machine>().map_err(|reason| invalid(format!("{line}: {reason}")));
     text.split_whitespace().map(parse).collect()

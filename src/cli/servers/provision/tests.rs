@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, DnValue, GeneralSubtree, IsCa, Issuer, KeyPair,
-    NameConstraints, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, DnValue, GeneralSubtree, IsCa,
+    KeyPair, NameConstraints, date_time_ymd,
 };
 use tempfile::{TempDir, tempdir};
 use tokio_rustls::rustls::client::verify_server_name;
@@ -161,7 +161,9 @@ fn the_key_of_an_own_ca_is_used_but_not_copied() {
 #[test]
 fn a_certificate_of_an_intermediate_ca_is_followed_by_its_chain() {
     let scratch = Scratch::new();
-    let root = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+    let root =
+        CertifiedIssuer::self_signed(CertificateParams::default(), KeyPair::generate().unwrap())
+            .unwrap();
 
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -171,9 +173,14 @@ fn a_certificate_of_an_intermediate_ca_is_followed_by_its_chain() {
     fs::write(scratch.path("ca.crt"), &intermediate).unwrap();
     fs::write(scratch.path("ca.key"), key.serialize_pem()).unwrap();
 
-    scratch.provision("@/out db1=10.0.0.1 --ca-cert @/ca.crt --ca-key @/ca.key");
+    let line = "@/out db1=10.0.0.1 --ca-cert @/ca.crt --ca-key @/ca.key";
+    scratch.assert_rejects(line, "without its root");
+
+    let chain = intermediate + &root.pem();
+    fs::write(scratch.path("ca.crt"), &chain).unwrap();
+    scratch.provision(line);
     assert!(scratch.has_name("out/db1/node.crt", "db1.quorate"));
-    assert!(scratch.text("out/db1/node.crt").ends_with(&intermediate));
+    assert!(scratch.text("out/db1/node.crt").ends_with(&chain));
 }
 
 #[test]

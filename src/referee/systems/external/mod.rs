@@ -21,11 +21,11 @@ mod layout;
 mod node;
 mod storage;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use async_trait::async_trait;
+use quorate_input::Text;
 
 use self::cluster::{ExternalCluster, unsupported_reason};
 use self::file::SystemFile;
@@ -60,7 +60,8 @@ impl ExternalSystem {
         path: &Path,
         environment: &TestEnvironment,
     ) -> Result<Self, SystemFileError> {
-        let text = fs::read_to_string(path)
+        let text = Text::read(path)
+            .and_then(Text::strict)
             .map_err(|reason| SystemFileError::Unreadable { path: path.to_owned(), reason })?;
         let file = SystemFile::parse(&text)
             .map_err(|reason| SystemFileError::Invalid { path: path.to_owned(), reason })?;

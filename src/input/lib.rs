@@ -1,0 +1,122 @@
+//! Reads what users write: text files, PEM, lists and secrets. All of Quorate reads them here, so
+//! that a file means the same to every part. No error quotes its input, which may be a secret.
+
+#![forbid(unsafe_code)]
+
+use std::path::Path;
+use std::{fs, io};
+
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+
+/// The content of a text file, without its byte order mark, and with `\n` as the line ending.
+pub struct Text {
+    content: String,
+    has_invalid_bytes: bool,
+}
+
+impl Text {
+    pub fn read(path: impl AsRef<Path>) -> io::Result<Self> {
+        Ok(Self::decode(&fs::read(path)?))
+    }
+
+    /// Decodes UTF-8, or UTF-16 with a byte order mark.
+    pub fn decode(bytes: &[u8]) -> Self {
+        let (content, _, has_invalid_bytes) = encoding_rs::UTF_8.decode(bytes);
+        Self { content: content.replace("\r\n", "\n"), has_invalid_bytes }
+    }
+
+    /// Returns the text, unless it has invalid bytes, which would silently change a name.
+    pub fn strict(self) -> io::Result<String> {
+        if !self.has_invalid_bytes {
+            return Ok(self.content);
+        }
+        let valid = self.content.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        let line = valid.split('\n').count();
+        let reason = format!("line {line} is in an unknown encoding: save the file as UTF-8");
+        Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
+    /// Returns the text with invalid bytes replaced, so that they spoil only their own line.
+    pub fn lossy(self) -> String {
+        self.content
+    }
+
+    pub fn as_lossy(&self) -> &str {
+        &self.content
+    }
+}
+
+/// Trims a secret, a line or an item of a list. Besides white space, this removes the byte order
+/// marks that `cat` leaves in the middle of a file.
+pub fn trim(text: &str) -> &str {
+    text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+}
+
+/// Returns the trimmed lines with their numbers, except for empty lines and `#` comments.
+pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Adapts a parser to the items of a list such as `a, b`, which clap has split at its commas.
+pub fn list_item<T>(parse: impl Fn(&str) -> T + Clone) -> impl Fn(&str) -> T + Clone {
+    move |item| parse(trim(item))
+}
+
+/// A file of certificates or keys, with each `BEGIN` marker on a line of its own.
+pub struct Pem(String);
+
+/// The reason why a PEM file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    #[error("it has no certificate: pass a file in PEM form")]
+    NoCertificate,
+    #[error("it has no private key: pass an unencrypted key in PEM form")]
+    NoKey,
+    #[error(
+        "a certificate is incomplete or in another form: write each one with `openssl x509`, and \
+         join them again"
+    )]
+    Damaged,
+    #[error("it is binary, or mixes encodings: convert each part to PEM in UTF-8")]
+    NotText,
+}
+
+impl Pem {
+    pub fn new(text: &str) -> Self {
+        // `cat` joins two markers if the first file has no final newline.
+        let text = text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ");
+        Self(lines(&text).flat_map(|(_, line)| [line, "\n"]).collect())
+    }
+
+    /// Returns the text in a form that other programs read in the same way.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns all certificates, of which there is at least one. Fails rather than skip one,
+    /// because a CA that is silently missing shows only when its certificates are in use.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, PemError> {
+        // A marker in UTF-16 has zeros if it is read as UTF-8, and in the reverse case U+2D2D.
+        if self.0.contains(['\0', '\u{2d2d}']) {
+            return Err(PemError::NotText);
+        }
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(self.0.as_bytes())
+            .collect::<Result<_, _>>()
+            .map_err(|_| PemError::Damaged)?;
+
+        // The parser skips a section that lacks a marker, or has a label that it does not know.
+        let markers = self.0.matches("CERTIFICATE--").count() + self.0.matches("PKCS7--").count();
+        if markers != 2 * certificates.len() {
+            return Err(PemError::Damaged);
+        }
+        if certificates.is_empty() {
+            return Err(PemError::NoCertificate);
+        }
+        Ok(certificates)
+    }
+
+    pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, PemError> {
+        PrivateKeyDer::from_pem_slice(self.0.as_bytes()).map_err(|_| PemError::NoKey)
+    }
+}
