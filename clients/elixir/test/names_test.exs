@@ -189,7 +189,7 @@ defmodule NamesTest do
     Process.flag(:trap_exit, true)
 
     errors =
-      for wrong <- [[credentail: "s3cret"], [credential: "s3cret\n"], [ttl: 1]],
+      for wrong <- [[credentail: "s3cret"], [credential: "s3cret\nx"], [ttl: 1]],
           do: {:error, _} = Quorate.start_link(Keyword.merge(options, [name: Secret] ++ wrong))
 
     shown = [Quorate.child_spec(options), :sys.get_status(client), :sys.get_status(watch), errors]

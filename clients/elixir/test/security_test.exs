@@ -2,7 +2,7 @@ defmodule SecurityTest do
   use Case, async: true
 
   # Starts a server with a certificate for localhost and one credential. It stops with the test.
-  defp start_server do
+  defp start_server(issuer \\ "-CA ca -CAkey ca.key -addext basicConstraints=critical,CA:FALSE") do
     dir = Server.directory()
     [http, peer] = for _ <- 1..2, do: Cluster.free_port()
     program = System.get_env("QUORATE", "quorate")
@@ -10,8 +10,8 @@ defmodule SecurityTest do
     script = """
     ec="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
     openssl req -x509 $ec -subj /CN=ca -keyout ca.key -out ca 2>/dev/null &&
-    openssl req -x509 $ec -subj /CN=localhost -CA ca -CAkey ca.key -keyout key -out cert \
-      -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost 2>/dev/null &&
+    openssl req -x509 $ec -subj /CN=localhost #{issuer} -keyout key -out cert \
+      -addext subjectAltName=DNS:localhost 2>/dev/null &&
     #{program} credential new clerk --write billing/ > new 2>log && tail -1 new > credentials &&
     exec #{program} serve --exit-with-stdin --found-after-ms 0 --tls-cert cert --tls-key key \
       --credentials credentials --data data --http 127.0.0.1:#{http} --peer 127.0.0.1:#{peer} 2>log
@@ -64,6 +64,80 @@ defmodule SecurityTest do
     :inet_db.add_host({127, 0, 0, 1}, [~c"other.localhost"])
     other = String.replace(url, "https://", "other.")
     assert_handshake_fails(Keyword.put(options, :endpoints, [other]), ~r/hostname_check_failed/)
+  end
+
+  test "files mean the same as to the command line, and may have a self-signed certificate" do
+    {url, ca, token} = start_server("")
+
+    [roots, token_file, cert] =
+      for name <- ~w(roots token cert), do: Path.join(Path.dirname(ca), name)
+
+    old = File.read!(ca)
+    new = File.read!(cert)
+
+    options = [
+      endpoints: [url],
+      credential_file: token_file,
+      ssl: [cacertfile: roots],
+      timeout: 30_000
+    ]
+
+    utf_16 = &:unicode.characters_to_binary("\uFEFF" <> &1, :utf8, {:utf16, &2})
+
+    for save <- [
+          &("\uFEFF" <> &1),
+          &utf_16.(&1, :little),
+          &utf_16.(&1, :big),
+          &String.replace(&1, "\n", "\r\n"),
+          &String.trim/1
+        ] do
+      File.write!(roots, save.(String.trim(old) <> new))
+      File.write!(token_file, save.(token <> "\n"))
+      assert Quorate.owner({client(:cp, options), "billing/worker"}) == nil
+    end
+
+    direct = [credential: token <> "\n"] ++ Keyword.delete(options, :credential_file)
+    assert Quorate.owner({client(:cp, direct), "billing/worker"}) == nil
+
+    :inet_db.add_host({127, 0, 0, 1}, [~c"other.localhost"])
+
+    for host <- ["other.localhost", "127.0.0.1"] do
+      endpoints = [String.replace(url, "localhost", host)]
+
+      assert_handshake_fails(
+        Keyword.put(options, :endpoints, endpoints),
+        ~r/hostname_check_failed/
+      )
+    end
+
+    assert_handshake_fails(Keyword.put(options, :ssl, cacertfile: ca), ~r/bad_cert|selfsigned/)
+
+    File.write!(roots, old <> "#" <> new)
+
+    assert_raise ArgumentError, ~r/complete certificates/, fn ->
+      Quorate.Reload.ssl(Damaged, cacertfile: roots)
+    end
+  end
+
+  test "a self-signed certificate has to be current, and meant for a server" do
+    dir = Server.directory()
+    script = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout key 2>log"
+
+    verify = fn flags, change ->
+      {pem, 0} = System.shell("#{script} #{flags}", cd: dir)
+      [der] = Quorate.Input.certificates!(pem)
+      certificate = change.(:public_key.pkix_decode_cert(der, :otp))
+      roots = [{:cert, der, certificate}]
+      options = [verify: :verify_peer, cacerts: roots, server_name_indication: ~c"localhost"]
+      {verify, state} = Quorate.SelfSigned.allow(options, nil)[:verify_fun]
+      verify.(certificate, {:bad_cert, :selfsigned_peer}, state)
+    end
+
+    past = {:Validity, {:utcTime, ~c"200101000000Z"}, {:utcTime, ~c"200102000000Z"}}
+    expire = &put_in(&1, [Access.elem(1), Access.elem(5)], past)
+    assert {:valid, _} = verify.("", & &1)
+    assert verify.("", expire) == {:fail, {:bad_cert, :cert_expired}}
+    assert {:fail, _} = verify.("-addext extendedKeyUsage=clientAuth", & &1)
   end
 
   # A failing request always takes its whole timeout, but names the TLS error only if a handshake

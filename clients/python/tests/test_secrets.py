@@ -20,7 +20,7 @@ class SecretsTest(unittest.TestCase):
                 pending += gc.get_referents(value)
 
     def test_a_misplaced_secret_is_not_printed(self):
-        for url, credential in [("http://me:s3cret@host:1", None), ("127.0.0.1:1", "s3cret\n")]:
+        for url, credential in [("http://me:s3cret@host:1", None), ("127.0.0.1:1", "s3cret\nmore")]:
             with self.assertRaises(ValueError) as raised:
                 quorate.Client(url, credential=credential)
             self.assertNotIn("s3cret", str(raised.exception))

@@ -7,7 +7,7 @@ defmodule Quorate.ClientConfig do
   # - Secrets are always wrapped in functions. Many processes keep the config in their state, and
   #   `inspect/1` and crash reports print states, but not what a function has captured.
 
-  alias Quorate.{Reload, Servers}
+  alias Quorate.{Input, Reload, Servers}
 
   @typedoc """
   The options that `Quorate` documents, with times in ms, and:
@@ -162,13 +162,18 @@ defmodule Quorate.ClientConfig do
 
   defp credential!(%{credential_file: nil, credential: credential}) do
     text = credential.()
+    token = is_binary(text) && Input.token(text)
 
-    unless is_binary(text) and text =~ ~r/\A[ -~]*\z/ do
-      raise ArgumentError,
-            "Quorate: credential has to be an access token, as a string without a line break"
+    cond do
+      token ->
+        fn -> token end
+
+      text == "" ->
+        nil
+
+      true ->
+        raise ArgumentError, "Quorate: credential has to be one access token, in visible ASCII"
     end
-
-    credential
   end
 
   defp credential!(%{credential: nil} = options),

@@ -96,7 +96,9 @@ defmodule Quorate.HTTP do
     options = [:binary, family, active: false, nodelay: true, send_timeout: timeout]
 
     {module, options} =
-      if server.tls, do: {:ssl, options ++ ssl(config, server)}, else: {:gen_tcp, options}
+      if server.tls,
+        do: {:ssl, options ++ Quorate.SelfSigned.allow(ssl(config, server), server.address)},
+        else: {:gen_tcp, options}
 
     request = encode(config, server, method, path, body, headers)
 

@@ -7,7 +7,7 @@ defmodule Quorate.Reload do
   # `:ssl` could read the files itself, but it caches them for minutes, and accepts a certificate
   # that does not match its key.
 
-  alias Quorate.Log
+  alias Quorate.{Input, Log}
 
   @typedoc """
   One file, or a certificate with its key.
@@ -19,7 +19,7 @@ defmodule Quorate.Reload do
   @type t :: %__MODULE__{
           key: term,
           paths: [Path.t()],
-          parse: ([binary | nil] -> term),
+          parse: ([binary] -> term),
           reported: :atomics.atomics_ref()
         }
   @enforce_keys [:key, :paths, :parse, :reported]
@@ -46,9 +46,22 @@ defmodule Quorate.Reload do
 
   # Both of these return `[{options to replace, function that returns their replacement}]`, or `[]`.
   defp follow_roots(client, options) do
-    if options[:cacertfile] && !options[:cacerts],
-      do: [{[:cacertfile], follow({client, :roots}, [options[:cacertfile]], &parse_roots/1)}],
-      else: []
+    path = options[:cacertfile]
+
+    if path && !options[:cacerts] do
+      current = follow({client, :roots}, [path], &parse_roots/1)
+
+      # `:ssl` would use the file, and silently skip the damaged certificate.
+      if current.() == nil and read(path) != nil do
+        raise ArgumentError,
+              "Quorate: cacertfile #{path} has to contain complete certificates in PEM form, in " <>
+                "one encoding: write each one with `openssl x509`, and join them again"
+      end
+
+      [{[:cacertfile], current}]
+    else
+      []
+    end
   end
 
   defp follow_identity(client, options) do
@@ -103,7 +116,7 @@ defmodule Quorate.Reload do
 
   # The reason is dropped, because an exception may contain the secret.
   defp parse(file, contents) do
-    file.parse.(contents)
+    contents |> Enum.map(&Input.decode/1) |> file.parse.()
   catch
     _, _ -> nil
   end
@@ -130,20 +143,17 @@ defmodule Quorate.Reload do
     end
   end
 
-  defp parse_token([text]) do
-    token = String.trim(text)
-    if token =~ ~r/\A[!-~]+\z/, do: token
-  end
+  defp parse_token([text]), do: Input.token(text)
 
   # Decoded certificates spare each connection from decoding them again.
   defp parse_roots([pem]) do
-    [_ | _] = roots = certificates(pem)
+    roots = Input.certificates!(pem)
     [cacerts: for(der <- roots, do: {:cert, der, :public_key.pkix_decode_cert(der, :otp)})]
   end
 
   defp parse_identity([cert_pem, key_pem], password) do
-    [leaf | _] = chain = certificates(cert_pem)
-    entry = key_pem |> :public_key.pem_decode() |> Enum.find(&private_key?/1)
+    [leaf | _] = chain = Input.certificates!(cert_pem)
+    entry = key_pem |> Input.pem_entries() |> Enum.find(&private_key?/1)
     password = if is_function(password), do: password.(), else: password
     key = :public_key.pem_entry_decode(entry, to_charlist(password))
 
@@ -154,9 +164,6 @@ defmodule Quorate.Reload do
 
   defp private_key?({type, _der, _encryption}),
     do: String.ends_with?(Atom.to_string(type), ["PrivateKey", "PrivateKeyInfo"])
-
-  defp certificates(pem),
-    do: for({:Certificate, der, :not_encrypted} <- :public_key.pem_decode(pem), do: der)
 
   # Signs with the key, and verifies the signature with the certificate.
   defp matches?(certificate, key) do

@@ -7,11 +7,16 @@ each request, and the files of the certificates for each new connection (protoco
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from typing import Callable
 
 from ..encoding import is_visible_ascii
-from .reload import Reloaded, read_file
+from .reload import Reloaded, read_text
+
+_CERTIFICATE = re.compile(
+    r"^-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----", re.MULTILINE
+)
 
 
 def header_source(
@@ -37,22 +42,22 @@ def _token_source(token: str | None, path: str | None) -> Callable[[], str | Non
     """Returns a function that returns the current access token, if there is one."""
     if token and path:
         raise ValueError("pass either credential or credential_file, not both")
-    if token and not (token.isascii() and token.isprintable()):
-        # The error of http.client would print the access token.
-        raise ValueError("credential must contain only printable ASCII: strip any line break")
+    if token:
+        token = _parse_token(token, "credential")
     if not path:
         return lambda: token
 
     # The process may change its working directory later.
     absolute = os.path.abspath(path)
+    return Reloaded([absolute], lambda: _parse_token(read_text(absolute), absolute)).current
 
-    def load() -> str:
-        text = read_file(absolute).strip().decode("latin-1")
-        if not text or not is_visible_ascii(text):
-            raise ValueError(f"{absolute} must contain one access token, in visible ASCII")
-        return text
 
-    return Reloaded([absolute], load).current
+def _parse_token(text: str, origin: str) -> str:
+    token = text.strip().strip("\ufeff")
+    if not token or not is_visible_ascii(token):
+        # The error of http.client would print the access token.
+        raise ValueError(f"{origin} must contain one access token, in visible ASCII")
+    return token
 
 
 class TlsFiles:
@@ -108,11 +113,24 @@ class TlsFiles:
 
 
 def _load_roots(path: str | None) -> str | None:
-    """Returns the text of a CA file, after checking that it is valid."""
+    """Returns all certificates of a CA file, and fails rather than skip one."""
     if not path:
         return None
 
-    # Only the comments of a PEM file can have characters other than ASCII.
-    text = read_file(path).decode("ascii", errors="ignore")
-    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
-    return text
+    # `cat` joins two markers if the first file has no final newline, and keeps byte order marks.
+    text = read_text(path).replace("\ufeff", "").replace("----------BEGIN ", "-----\n-----BEGIN ")
+    lines = (line.strip() for line in text.splitlines())
+    text = "\n".join(line for line in lines if not line.startswith("#"))
+
+    # A marker in UTF-16 has zeros if it is read as UTF-8, and in the reverse case U+2D2D.
+    found = _CERTIFICATE.findall(text)
+    markers = re.findall("CERTIFICATE--|PKCS7--|\0|\u2d2d", text)
+    if not found or len(markers) != 2 * len(found):
+        raise ValueError(
+            f"{path} must contain complete certificates in PEM form, in one encoding: "
+            "write each one with `openssl x509`, and join them again"
+        )
+
+    roots = "\n".join(found)
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=roots)
+    return roots

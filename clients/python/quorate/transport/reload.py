@@ -7,6 +7,7 @@ process could inherit in the locked state.
 
 from __future__ import annotations
 
+import codecs
 import logging
 import os
 from typing import Callable, Generic, TypeVar
@@ -51,11 +52,18 @@ class Reloaded(Generic[T]):
 def _read_regular_file(path: str) -> bytes | None:
     try:
         # Opening a pipe could block forever.
-        return read_file(path) if os.path.isfile(path) else None
+        return _read_bytes(path) if os.path.isfile(path) else None
     except OSError:
         return None
 
 
-def read_file(path: str) -> bytes:
+def read_text(path: str) -> str:
+    """Reads UTF-8, or UTF-16 with a byte order mark. Invalid bytes are replaced."""
+    content = _read_bytes(path)
+    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
+
+
+def _read_bytes(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read()
