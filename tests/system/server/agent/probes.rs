@@ -41,12 +41,14 @@ fn checks_pass_on_unusual_servers_and_cause_no_errors_there() {
     let nodes = Nodes::start(1, &[]);
     let roots = dir.path().join("self-signed");
     let agent = Agent::spawn(command(&[nodes.http_port(0)], &[]).env("SSL_CERT_FILE", roots));
+    let other_name = self_signed.replace("127.0.0.1", "localhost");
     let passes = "responded with 200";
     let cases = [
         (json!({ "HTTP": plain, "Method": "POST" }), passes),
         (json!({ "HTTP": version_1, "TLSSkipVerify": true }), passes),
-        (json!({ "HTTP": self_signed }), "set TLSSkipVerify"),
-        (json!({ "HTTP": self_signed, "TLSSkipVerify": true }), passes),
+        (json!({ "HTTP": self_signed }), passes),
+        (json!({ "HTTP": other_name }), "set TLSSkipVerify"),
+        (json!({ "HTTP": other_name, "TLSSkipVerify": true }), passes),
         (json!({ "HTTP": format!("{plain}/endless"), "Timeout": "4s" }), passes),
         (json!({ "HTTP": format!("{}/sloppy", plain.replace("127.0.0.1", "")) }), passes),
         (json!({ "HTTP": eager }), passes),
@@ -60,7 +62,7 @@ fn checks_pass_on_unusual_servers_and_cause_no_errors_there() {
         assert!(output().as_str().unwrap().contains(expected), "{check}: {}", output());
     }
     servers.wait().unwrap();
-    assert_eq!(fs::read_to_string(log).unwrap(), "sent the whole body\n".repeat(3));
+    assert_eq!(fs::read_to_string(log).unwrap(), "sent the whole body\n".repeat(4));
 }
 
 #[test]
