@@ -51,6 +51,41 @@ class HandlersTest(ClusterTest):
         asyncio.run(pool.run_async(lambda shard: asyncio.to_thread(job, shard)))
         self.assertEqual((owned, self.held()), ([True], []))
 
+    def test_a_task_whose_thread_outlasts_its_cancellation_or_timeout_is_stuck(self):
+        finish = threading.Event()
+        self.addCleanup(finish.set)
+
+        async def run(name, wait):
+            pool = self.client().shards(f"{self.name}/{name}", 1, grace=0)
+            started = threading.Event()
+
+            def job():
+                started.set()
+                finish.wait(SOON)
+
+            async def work(_):
+                thread = asyncio.ensure_future(asyncio.to_thread(job))
+                await asyncio.to_thread(started.wait, SOON)
+                await wait(pool, thread)
+
+            with self.assertRaises(quorate.HandlerStuck):
+                await pool.run_async(work)
+
+        async def stop(pool, thread):
+            pool.stop()
+            await thread
+
+        async def main():
+            try:
+                timed_out = run("b", lambda _, thread: asyncio.wait_for(thread, 0))
+                await asyncio.gather(run("a", stop), timed_out)
+                self.assertEqual(self.held(), ["/a/shards/0", "/b/shards/0"])
+            finally:
+                finish.set()
+
+        asyncio.run(main())
+        self.until("the shards are released", lambda: not self.held())
+
     def test_a_handler_that_asyncio_cancels_at_its_end_still_gets_the_grace_period(self):
         pool = self.client().shards(self.name, 1, grace=0.5)
 

@@ -166,6 +166,33 @@ class IdiomsTest(ClusterTest):
         self.assertEqual(len(asyncio.run(main())), 1)
         self.until("the release", lambda: not self.held())
 
+    @mock.patch("quorate.leases.block.GRACE", 0)
+    def test_a_name_is_kept_until_its_abandoned_thread_has_ended(self):
+        started, finish = threading.Event(), threading.Event()
+        self.addCleanup(finish.set)
+
+        def job():
+            started.set()
+            finish.wait()
+
+        async def lead():
+            async with self.client().election(self.name, "a", ttl=TTL):
+                await asyncio.to_thread(job)
+
+        async def main():
+            task = asyncio.ensure_future(lead())
+            await asyncio.to_thread(started.wait, SOON)
+            task.cancel()
+            await asyncio.wait([task])
+
+        # Unlike `asyncio.run`, closing a loop does not wait for its threads.
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            loop.run_until_complete(main())
+        self.keep_alives(self.closing(self.client().lease(TTL)), 3)
+        self.assertEqual(len(self.held()), 1)
+        finish.set()
+        self.until("the release", lambda: not self.held())
+
     @mock.patch("quorate.leases.block.GRACE", SOON)
     def test_a_lost_name_is_not_released_while_the_bodys_thread_may_run(self):
         finish = threading.Event()

@@ -4,9 +4,11 @@ It does not use the loop's executor, because `asyncio.run` waits for the executo
 
 - `bridge`: passes results and events from threads to tasks.
 - `stop`: asks a thread to give up, because its task no longer waits.
+- `abandoned`: finds the application's threads that a cancellation has left running.
 - `block`: holds a resource for an `async with` block, and releases it however the task ends.
 """
 
+from .abandoned import AbandonedThreads
 from .block import CANCEL_PERIOD, SWEEP_PERIOD, Block
 from .bridge import Reader, Signal, call_soon, in_thread, running_loop
 from .stop import Closable, Releasable, Stop
@@ -14,6 +16,7 @@ from .stop import Closable, Releasable, Stop
 __all__ = [
     "CANCEL_PERIOD",
     "SWEEP_PERIOD",
+    "AbandonedThreads",
     "Block",
     "Closable",
     "Reader",

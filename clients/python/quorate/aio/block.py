@@ -20,10 +20,11 @@ from typing import Any, Callable, Generic, TypeVar, cast
 
 from ..runtime import background
 from ..runtime.scheduling import PerProcess, Pool, call_later, spawn
+from .abandoned import AbandonedThreads
 from .bridge import Signal, ThreadResult, call_soon
 from .stop import Releasable, Stop
 
-#: The seconds between two checks for blocks whose event loop has been closed.
+#: The seconds between two checks for blocks whose event loop or abandoned thread has ended.
 SWEEP_PERIOD = 1.0
 #: The seconds after which a body that ignores its cancellation is cancelled again.
 CANCEL_PERIOD = 1.0
@@ -52,6 +53,7 @@ class Block(Generic[Held]):
         self._is_released = False
         self._held: Held | None = None
         self._allow_exit: Callable[[], None]
+        self._threads = AbandonedThreads()
 
         #: The number of cancellations by this block, and by other code before the block began.
         self._cancels = 0
@@ -135,10 +137,21 @@ class Block(Generic[Held]):
         if not is_acquiring:
             self._close()
 
-    def release_after(self, delay: float) -> None:
-        """Leaves the block, but keeps the resource until then, or until the loop is closed."""
+    def release_after(self, threads: AbandonedThreads, delay: float) -> None:
+        """Leaves the block, but keeps the resource until these threads have ended, and either the
+        delay has passed or the loop is closed."""
+        self._threads = threads
         self.stop.set()
-        call_later(delay, self.release)
+        call_later(delay, self._release_when_unused)
+
+    def _release_when_unused(self) -> None:
+        if self.has_running_thread():
+            call_later(SWEEP_PERIOD, self._release_when_unused)
+        else:
+            self.release()
+
+    def has_running_thread(self) -> bool:
+        return self._threads.may_run()
 
     async def wait_closed(self, timeout: float) -> None:
         """Waits for the release, unless the caller is the body of this block."""
@@ -179,7 +192,7 @@ class _Blocks:
                 call_later(SWEEP_PERIOD, self._sweep)
 
         for block in self.open.copy():
-            if block.loop.is_closed():
+            if block.loop.is_closed() and not block.has_running_thread():
                 block.release()
 
 

@@ -9,22 +9,20 @@ A block acquires a lease, runs its *body*, and closes the lease. It gives two gu
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
-import traceback
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Any, Callable, Generic, Protocol, TypeVar
 
-from ..aio import Block, Releasable, Stop
+from ..aio import AbandonedThreads, Block, Releasable, Stop
 from ..errors import LeaseLost
 from ..runtime.interruptions import ExitGuard, guarded
 from . import ending, losses
 from .state import LeaseState
 
 #: The seconds that the body of an `async with` gets to stop after `Client.close`, and that its
-#: thread gets after a cancellation.
+#: threads get at least after a cancellation.
 GRACE = 5.0
 
 
@@ -131,10 +129,11 @@ class LeaseBlock(Generic[AnyLease]):
         self._is_in_use = False
         lost = self._lease._state.error_at_exit()
 
-        if _has_abandoned_thread(error):
-            # The thread may still be working, so ask it to stop, and keep the lease for a while.
+        if threads := AbandonedThreads(error):
+            # Ask the thread to stop, and keep the lease until it has. The error shows only one of
+            # the threads of a `gather`, so the others get the grace period.
             self._lease._state.interrupt(lost or losses.closed())
-            self._block.release_after(GRACE)
+            self._block.release_after(threads, GRACE)
             is_own_cancellation = self._block.uncancel(error)
         else:
             is_own_cancellation = await self._block.exit(error)
@@ -178,14 +177,6 @@ def _attach(lease: AnyLease, on_lost: Callable[[LeaseLost], object] | None) -> A
     if on_lost:
         lease.when_lost(on_lost)
     return lease
-
-
-def _has_abandoned_thread(error: BaseException | None) -> bool:
-    """Returns true if a cancellation has interrupted `to_thread`, whose thread keeps running."""
-    if not isinstance(error, asyncio.CancelledError):
-        return False
-    frames = traceback.walk_tb(error.__traceback__)
-    return any(frame.f_code is asyncio.to_thread.__code__ for frame, _ in frames)
 
 
 def _supervise_body(block: Block[Any], lease: LeaseState) -> None:

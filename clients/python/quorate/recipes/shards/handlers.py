@@ -5,6 +5,8 @@ A shard must not be released while its handler is running. So a handler is stopp
 1. `shard.valid` becomes false, and the handler has a grace period in which to return.
 2. A task is then cancelled. A thread cannot be.
 3. A handler that still has not ended is *stuck*. It keeps its shard, and its worker gives up.
+
+A task that was cancelled in `to_thread` has not ended until that thread has.
 """
 
 from __future__ import annotations
@@ -146,7 +148,9 @@ class TaskHandler(Handler):
         #: True once the cancellation at the end of the grace period has been requested.
         self._is_forced = False
         self._is_stuck = False
-        self._is_cancelled_by_others = False
+        self._threads = aio.AbandonedThreads()
+        #: Once the task is done, the time from which the handler ends with its last thread.
+        self._ends_at: float | None = None
         self._next_cancel_after_loss = -math.inf
         #: The time at which the loop first cancelled the task. The handler's time to react begins
         #: only then, because a busy loop is not its fault.
@@ -166,10 +170,10 @@ class TaskHandler(Handler):
         at = time.monotonic()
         is_grace_over = at >= self._stopped_at + self._grace
 
-        if self._is_cancelled_by_others:
-            # The task has ended, but a thread that it was waiting for may still be running.
-            if is_grace_over:
+        if self._ends_at is not None:
+            if at >= self._ends_at and not self._threads.may_run():
                 self._end()
+                return False
         elif self._loop.is_closed():
             # The task will never run again, but a stuck task may have been waiting for a thread.
             if not self._is_stuck:
@@ -196,17 +200,25 @@ class TaskHandler(Handler):
             # The shard may have been lost while the event loop was blocked.
             if self.shard.valid:
                 await function(self.shard)
-        except Exception:
+        except BaseException as error:
+            self._threads = aio.AbandonedThreads(error)
+            if not isinstance(error, Exception):
+                raise
             self.ending = f"failed:\n{traceback.format_exc()}"
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._record_failure()
+        at = time.monotonic()
         if task.cancelled() and self._cancelled_at == math.inf:
-            # `asyncio.run` cancels all tasks when it ends. A thread that the handler was waiting
-            # for still gets the grace period.
+            # `asyncio.run` cancels all tasks when it ends. A thread that the handler has started
+            # in any other way than `to_thread` still gets the grace period.
             self.ending = "was cancelled by other code"
-            self._is_cancelled_by_others = True
             self.stop()
+            self._ends_at = self._stopped_at + self._grace
+            self._cancelled_at = at
+        elif self._threads:
+            self._ends_at = at
+            self._cancelled_at = min(self._cancelled_at, at)
         else:
             self._end()
 
