@@ -287,32 +287,55 @@ defmodule Quorate do
   end
 
   @doc """
-  Returns the fencing token of a name that a local process holds, or `nil` if it may be lost.
+  Returns the fencing token of a name that a local process holds.
 
   In `cp`, the fencing token is an integer that increases with each registration. Read it once when
   the process starts. Record it in your storage before you read from there, and send it with every
   write, because a paused process does not immediately know that it has lost its name. Make your
-  storage reject any value that is not an integer, or that is smaller than the recorded one.
+  storage reject any value that is smaller than the recorded one.
+
+  If the name may be lost, or no local process holds it, the caller exits with
+  `{:quorate, :name_lost, name, nil}`. Use `fetch_token/1` to find out whether it is held.
 
   In `ap`, the value is an opaque string that cannot be used for fencing. It changes whenever the
-  name is registered again.
+  name is registered again, and is `nil` while the name is not held.
   """
   @spec token(key) :: pos_integer | String.t() | nil
-  def token(key) do
+  def token(key), do: unwrap_token(fetch_token(key), key)
+
+  @doc "Works like `token/1`, but returns `:error` if the name is not held, or may be lost."
+  @spec fetch_token(key) :: {:ok, pos_integer | String.t()} | :error
+  def fetch_token(key) do
     {config, _, text} = split(key)
     valid_token(config, {:name, text})
   end
 
   @doc "Returns the fencing token of a local process's membership, as `token/1` does for a name."
   @spec member_token(key, String.t(), pid) :: pos_integer | String.t() | nil
-  def member_token(key, member, pid \\ self()) do
+  def member_token(key, member, pid \\ self()),
+    do: unwrap_token(fetch_member_token(key, member, pid), key)
+
+  @doc "Works like `fetch_token/1`, for a local process's membership."
+  @spec fetch_member_token(key, String.t(), pid) :: {:ok, pos_integer | String.t()} | :error
+  def fetch_member_token(key, member, pid \\ self()) do
     {config, _, group} = split(key)
     valid_token(config, {:member, group, member, pid})
   end
 
   defp valid_token(config, key) do
     entry = Renewer.find(config.name, key)
-    if entry && Entry.valid?(config, entry), do: Record.token(config, entry.token)
+
+    if entry && Entry.valid?(config, entry),
+      do: {:ok, Record.token(config, entry.token)},
+      else: :error
+  end
+
+  defp unwrap_token({:ok, token}, _key), do: token
+
+  # `nil` is greater than every integer, so it would pass any fence, and then block all holders.
+  defp unwrap_token(:error, key) do
+    {config, name, _} = split(key)
+    if config.mode == :cp, do: exit({:quorate, :name_lost, name, nil})
   end
 
   @doc """

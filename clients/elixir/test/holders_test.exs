@@ -32,7 +32,12 @@ defmodule HoldersTest do
       for {monitor, name, winner} <- stopped do
         assert_receive {:DOWN, ^monitor, _, _, reason}, 30_000
         assert reason == {:quorate, :name_lost, name, winner}
-        assert Quorate.token({client, name}) == nil
+        assert Quorate.fetch_token({client, name}) == :error
+
+        if @mode == :cp,
+          do: assert(catch_exit(Quorate.token({client, name})) == put_elem(reason, 3, nil)),
+          else: assert(Quorate.token({client, name}) == nil)
+
         # It was not registered again.
         until(fn -> Quorate.owner({client, name}) == winner end)
       end

@@ -19,7 +19,7 @@ defmodule NamesTest do
         assert Quorate.send(key, :hello) == pid
         assert GenServer.call(via, :messages) == [:hello]
         assert :erpc.call(there, Quorate, :token, [key])
-        assert Quorate.token(key) == nil
+        assert Quorate.fetch_token(key) == :error
 
         # The name is released long before its lease would expire.
         GenServer.stop(pid)

@@ -192,7 +192,8 @@ defmodule ShardsTest do
     conflict = {client, name <> "/shards/5"}
     :yes = Quorate.register_name(conflict, self(), meta: %{shards: 6})
     Process.exit(first.pid, :kill)
-    until(fn -> Quorate.token({client, name <> "/shards/0"}) not in [nil, first.token] end)
+    key = {client, name <> "/shards/0"}
+    until(fn -> Quorate.fetch_token(key) not in [:error, {:ok, first.token}] end)
     :sys.resume(watch)
     refute_receive {:started, _, _, _}, 200
     Quorate.unregister_name(conflict)

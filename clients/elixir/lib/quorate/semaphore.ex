@@ -77,7 +77,8 @@ defmodule Quorate.Semaphore do
   @spec held?(permit) :: boolean
   def held?(%__MODULE__{} = permit) do
     Holder.member_token(permit) != nil and
-      (permit.limit > 1 or Quorate.token({permit.client, permit.name}) == permit.token)
+      (permit.limit > 1 or
+         Quorate.fetch_token({permit.client, permit.name}) == {:ok, permit.token})
   end
 
   # The caller enforces the deadline, because the holder may be waiting for a response.

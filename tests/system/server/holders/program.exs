@@ -147,7 +147,8 @@ defmodule Program do
     behaviour = setting("BEHAVIOUR")
     if behaviour == "Fails", do: raise("the database password is wrong")
     Process.flag(:trap_exit, behaviour == "Hangs")
-    owned? = fn -> behaviour == "Hangs" or Quorate.token("#{name()}/shards/#{index}") == token end
+    key = "#{name()}/shards/#{index}"
+    owned? = fn -> behaviour == "Hangs" or Quorate.fetch_token(key) == {:ok, token} end
     work_while(Stream.cycle([:forever]), index, token, 50, owned?)
   end
 

@@ -194,8 +194,10 @@ defmodule Quorate.Semaphore.Holder do
 
     case Quorate.register_name(key, self(), meta: %{limit: 1}) do
       :yes ->
-        token = Quorate.token(key)
-        if token, do: grant(state, token), else: {:finish, lost()}
+        case Quorate.fetch_token(key) do
+          {:ok, token} -> grant(state, token)
+          :error -> {:finish, lost()}
+        end
 
       :no ->
         wait(state, "somebody else holds the name")
@@ -254,8 +256,12 @@ defmodule Quorate.Semaphore.Holder do
   def lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
 
   @doc "Returns the fencing token of a permit's membership, or `nil` if it may be lost."
-  def member_token(permit),
-    do: Quorate.member_token({permit.client, permit.group}, permit.member, permit.holder)
+  def member_token(permit) do
+    case Quorate.fetch_member_token({permit.client, permit.group}, permit.member, permit.holder) do
+      {:ok, token} -> token
+      :error -> nil
+    end
+  end
 
   def log(level, permit, text),
     do: Logger.log(level, "Quorate: a caller of the semaphore #{inspect(permit.name)} #{text}")

@@ -51,7 +51,7 @@ defmodule Quorate.Shards.Holder do
     key = Pool.key(pool, index)
 
     with :yes <- Quorate.register_name(key, self(), meta: %{shards: pool.count}),
-         token when token != nil <- Quorate.token(key) do
+         {:ok, token} <- Quorate.fetch_token(key) do
       send(worker, {:claimed, self(), token})
       :timer.send_interval(@check_interval, :check)
 
@@ -96,7 +96,8 @@ defmodule Quorate.Shards.Holder do
     end
   end
 
-  defp held?(state), do: Quorate.token({state.pool.client, state.name}) == state.token
+  defp held?(state),
+    do: Quorate.fetch_token({state.pool.client, state.name}) == {:ok, state.token}
 
   defp start_child(%{name: name} = state) do
     spec = Child.spec!(state.pool.child, shard: state.index, token: state.token)
