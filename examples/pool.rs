@@ -47,16 +47,10 @@ async fn count_start(client: Client) -> Result<u64, Failure> {
     #[derive(Default, Serialize, Deserialize)]
     struct Stats {
         starts: u64,
-        /// Without this, an update would delete the fields that only other programs know.
-        #[serde(flatten)]
-        others: serde_json::Map<String, serde_json::Value>,
     }
 
     let stats = SharedConfig::<Stats>::new(&client, "stats")?;
-    let increment = |old: Option<Stats>| {
-        let old = old.unwrap_or_default();
-        Stats { starts: old.starts + 1, ..old }
-    };
+    let increment = |old: Option<Stats>| Stats { starts: old.unwrap_or_default().starts + 1 };
     stats.update(increment).await?;
 
     let copy = stats.watch().await?;

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::error::{RecipeError, require_cp};
-use super::random;
+use super::{random, unknown_fields};
 use crate::client::Client;
 use crate::entries::{IntoIdent, RegisterRequest, ident};
 use crate::error::Error;
@@ -67,7 +67,10 @@ impl<T: DeserializeOwned> SharedConfig<T> {
     }
 
     /// Replaces the value with a function of the current one, and returns the new value. If another
-    /// writer is faster, the function is called again. Fields that `T` lacks are removed.
+    /// writer is faster, the function is called again.
+    ///
+    /// Stored fields that `T` does not know are kept, except in an element of a list that the
+    /// function changes.
     ///
     /// # Errors
     ///
@@ -86,8 +89,12 @@ impl<T: DeserializeOwned> SharedConfig<T> {
             let request = self.write_unless_changed(current.as_ref())?;
 
             let value = change(decode(&self.name, current.as_ref())?);
-            let meta = Meta::encode(&value)
-                .map_err(|source| RecipeError::Json { name: self.name.clone(), source })?;
+            let meta = match &current {
+                Some(entry) => unknown_fields::encode_over(&entry.meta, &value),
+                None => Meta::encode(&value),
+            };
+            let meta =
+                meta.map_err(|source| RecipeError::Json { name: self.name.clone(), source })?;
 
             match request.meta(meta).send().await {
                 Ok(_) => return Ok(value),

@@ -3,7 +3,7 @@
 //!
 //! - [`election`]: one holder of a name
 //! - [`group`]: a membership that lasts as long as its process
-//! - [`config`]: a shared value with compare-and-set
+//! - [`config`], [`unknown_fields`]: a shared value with compare-and-set
 //! - [`semaphore`]: at most N holders, which are served in order
 //! - [`shards`]: names that are divided among a pool of workers
 //! - [`error`]: the errors of the last three
@@ -14,6 +14,7 @@ pub(crate) mod error;
 pub(crate) mod group;
 pub(crate) mod semaphore;
 pub(crate) mod shards;
+mod unknown_fields;
 
 use quorate_api::{Entry, Holder};
 

@@ -334,6 +334,22 @@ fn concurrent_updates_are_all_applied_and_reach_a_local_copy() {
 }
 
 #[test]
+fn an_update_keeps_the_fields_that_only_other_programs_know() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Counter {
+        count: u64,
+    }
+
+    with_client(async |client| {
+        let all = SharedConfig::new(&client, "settings").unwrap();
+        all.update(|_| json!({ "count": 1, "other": true })).await.unwrap();
+        let counter = SharedConfig::new(&client, "settings").unwrap();
+        counter.update(|_| Counter { count: 2 }).await.unwrap();
+        assert_eq!(all.get().await.unwrap(), Some(json!({ "count": 2, "other": true })));
+    });
+}
+
+#[test]
 fn an_update_whose_response_is_lost_is_applied_once() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
