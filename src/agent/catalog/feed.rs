@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Change, ChangeSet, FILTER_LEN_MAX, Filter, Subject};
+use quorate_api::{Change, ChangeSet, FILTER_LEN_MAX, Filter, Position, Revision, Subject};
 use quorate_client::{Client, Watch, WatchUpdate};
 use tokio::time::Instant;
 
@@ -104,6 +104,9 @@ impl Feed {
             }
             if has_progressed {
                 state.demand.loaded.clone_from(&self.subscription);
+            }
+            if let Some(Position { revision: Revision::Cp(revision), .. }) = self.watch.position() {
+                state.revision = *revision;
             }
             state.mark_complete(&self.scope);
             state.set_stale_reason(stale_reason);

@@ -44,6 +44,8 @@ pub(crate) struct CatalogState {
     is_complete: bool,
     /// The reason why the copy is not current, if it is not.
     stale_reason: Option<StaleReason>,
+    /// `cp`: the revision up to which the copy has all changes.
+    pub revision: u64,
     /// The parts of the registry that are wanted and loaded.
     pub(super) demand: Demand,
     /// The keys that the watch could show when the copy was last marked as complete.
@@ -100,6 +102,7 @@ impl CatalogState {
             owners: BTreeMap::new(),
             is_complete: false,
             stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
+            revision: 0,
             demand: Demand::beginning_with(first),
             scope: Scope::default(),
             past_scopes: BTreeSet::new(),
@@ -125,7 +128,7 @@ impl CatalogState {
         if self.is_complete && !self.has_fault() { Some(self.scope.watched.clone()) } else { None }
     }
 
-    pub(super) fn has_fault(&self) -> bool {
+    pub fn has_fault(&self) -> bool {
         matches!(self.stale_reason, Some(StaleReason::Fault(_)))
     }
 

@@ -22,6 +22,7 @@ use quorate_client::{AccessToken, Call, CallError, Client};
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
 use super::coalescing::Coalescer;
 use super::limits::{FairQueue, SharedLimits};
+use super::recent_lock::RecentLock;
 use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
 use crate::catalog::{Catalogs, Uncertain};
@@ -46,6 +47,7 @@ pub(crate) struct ConsulApi {
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
+    pub(super) recent_lock: RecentLock,
     /// The index of this machine's checks before their first change. It differs after a restart.
     pub(super) first_index: u64,
     /// True once a server is known to require access tokens.
@@ -108,6 +110,7 @@ impl ConsulApi {
             budget,
             limits: SharedLimits::new(&budget),
             coalescer: Coalescer::default(),
+            recent_lock: RecentLock::default(),
             first_index: next_index(0),
             servers_need_tokens: AtomicBool::new(false),
             last_reads: Mutex::default(),

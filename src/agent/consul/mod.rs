@@ -9,7 +9,7 @@
 //! - [`request`], [`response`], [`duration`]: extractors, responses and errors in Consul's format
 //! - [`limits`], [`body`]: the queues and the memory that clients share (protocol G5)
 //! - [`about`]: the agent itself, and its servers
-//! - [`services`], [`catalog_query`], [`coalescing`]: queries of the agent's copy
+//! - [`services`], [`catalog_query`], [`coalescing`], [`recent_lock`]: queries of the agent's copy
 //! - [`catalog_body`], [`shapes`]: the JSON of their responses
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`reports`]: heartbeats with a long or malformed output
@@ -35,6 +35,7 @@ mod lists;
 mod loader;
 mod local;
 mod reads;
+mod recent_lock;
 mod register;
 mod reports;
 mod request;

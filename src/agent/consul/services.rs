@@ -6,7 +6,7 @@
 //! 1. A *blocking query* passes the *index*, or version number, of the response that its client
 //!    has. It waits until the listing has another index.
 //! 2. The query collects its members from the copy. With `?consistent` in `cp`, it reads them from
-//!    the servers instead.
+//!    the servers instead, and also while the copy is older than a lock of this machine.
 //! 3. It renders the members, without holding the copy's lock. Equal concurrent queries of the copy
 //!    are *coalesced*: they share one rendered response.
 
@@ -54,7 +54,28 @@ pub(super) async fn list(
     if is_consistent && api.registrar.client.mode() == Mode::Cp {
         return list_from_servers(api, request, &query).await;
     }
+
+    if must_catch_up_with_lock(api, request, listing) {
+        // A fault must not take the listed instances away. But an empty list could be wrong, and
+        // would make the lock's holder act as the first instance.
+        let result = list_from_servers(api, request, &query).await;
+        if result.is_ok() || query.members(&catalog.read())?.is_empty() {
+            return result;
+        }
+    }
     list_from_copy(api, request, &query).await
+}
+
+/// Returns whether the copy may lack an instance that was registered before a recent lock. During
+/// a fault, asking the servers would only delay the query, and the copy returns no empty list.
+fn must_catch_up_with_lock(api: &ConsulApi, request: &ConsulRequest, listing: Listing) -> bool {
+    let state = api.catalogs.services.read();
+    api.recent_lock.is_after(state.revision)
+        && !state.has_fault()
+        && api.registrar.client.mode() == Mode::Cp
+        && listing.service().is_some()
+        && !request.has("stale")
+        && !request.has("cached")
 }
 
 /// Waits until the index of a listing differs from the client's index, or the wait time is over.

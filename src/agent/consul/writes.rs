@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Condition, DeleteOutcome, LeaseId, Name, Outcome, Rejection};
+use quorate_api::{Action, Condition, DeleteOutcome, LeaseId, Name, Outcome, Rejection, Revision};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
@@ -90,7 +90,7 @@ pub(super) async fn put(
             ));
         }
     };
-    Ok(request.json(&write.apply(&registry, &name).await?))
+    Ok(request.json(&write.apply(&api, &registry, &name).await?))
 }
 
 /// Returns the session with this id, and fails if it has ended. This is checked before the lock is,
@@ -123,12 +123,17 @@ pub(super) async fn delete(
 
     let name = parse_name(&key)?;
     let write = KeyWrite::Delete { cas };
-    Ok(request.json(&write.apply(&registry, &name).await?))
+    Ok(request.json(&write.apply(&api, &registry, &name).await?))
 }
 
 impl KeyWrite {
     /// Applies the write, and returns Consul's boolean result.
-    async fn apply(&self, registry: &Registry<'_>, name: &Name) -> Result<bool, ApiError> {
+    async fn apply(
+        &self,
+        api: &ConsulApi,
+        registry: &Registry<'_>,
+        name: &Name,
+    ) -> Result<bool, ApiError> {
         let (mut current, _) = read_key(registry, name).await?;
         let deadline = Instant::now() + RACE_TIMEOUT;
         loop {
@@ -143,6 +148,12 @@ impl KeyWrite {
 
             let outcome = registry.execute_once(&action).await?;
             if self.was_applied(&outcome)? {
+                if let (Self::Acquire { .. }, Outcome::Granted { entry, .. }) = (self, &outcome)
+                    && current.as_ref().is_none_or(|key| key.lease.is_none())
+                    && let Revision::Cp(revision) = entry.revision
+                {
+                    api.recent_lock.record(revision);
+                }
                 self.warn_of_loss(current.as_ref());
                 return Ok(true);
             }
@@ -351,7 +362,7 @@ async fn delete_pages(
         // A foreign name may have appeared since the prefix was checked.
         reject_foreign(&page.keys)?;
         for keys in page.keys.chunks(DELETE_BATCH_LEN) {
-            delete_batch(registry, keys, deleted).await?;
+            delete_batch(api, registry, keys, deleted).await?;
         }
         after = page.next;
         if after.is_none() {
@@ -363,6 +374,7 @@ async fn delete_pages(
 /// Deletes some listed keys with one request, and adds those that are known to be gone to
 /// `deleted`. That includes a key that another client has deleted first.
 async fn delete_batch(
+    api: &ConsulApi,
     registry: &Registry<'_>,
     keys: &[Key],
     deleted: &mut usize,
@@ -376,7 +388,7 @@ async fn delete_batch(
     // The remaining keys were written or deleted after they were listed. Delete them one by one.
     for (key, outcome) in keys.iter().zip(&outcomes) {
         if !is_deleted(outcome) {
-            KeyWrite::Delete { cas: None }.apply(registry, &key.name).await?;
+            KeyWrite::Delete { cas: None }.apply(api, registry, &key.name).await?;
             *deleted += 1;
         }
     }

@@ -27,6 +27,32 @@ async fn create_session(agent: &Agent, settings: Value) -> String {
 }
 
 #[test]
+fn g1_the_holder_of_a_lock_sees_the_service_of_the_previous_holder() {
+    simulated(async |simulation, test| {
+        let nodes = servers(&simulation, &test, 1).await;
+        let first = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+        let second = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+        let first_session = create_session(&first, json!({ "TTL": "60s" })).await;
+        let second_session = create_session(&second, json!({ "TTL": "60s" })).await;
+
+        second.link.hold_events(true);
+        first.put(&format!("/v1/kv/lock?acquire={first_session}"), "").await;
+        first.put("/v1/agent/service/register", json!({ "Name": "broker", "Port": 1 })).await;
+        first.put(&format!("/v1/kv/lock?release={first_session}"), "").await;
+        assert_eq!(second.put(&format!("/v1/kv/lock?acquire={second_session}"), "").await, "true");
+        assert_eq!(second.instances("broker").await.unwrap(), ["broker"]);
+        assert_eq!(second.instances("broker?stale").await, Ok(vec![]));
+
+        // A copy that has caught up serves the queries again.
+        second.link.hold_events(false);
+        sleep(seconds(1)).await;
+        second.link.forget_requests();
+        assert_eq!(second.instances("broker").await.unwrap(), ["broker"]);
+        assert_eq!(second.link.count("/groups"), 0);
+    });
+}
+
+#[test]
 fn g2_a_delayed_command_does_not_touch_a_key_that_has_changed_since_its_read() {
     simulated(async |simulation, test| {
         let nodes = servers(&simulation, &test, 1).await;
