@@ -9,8 +9,9 @@
 //! - the *registrar*, which keeps this machine's services registered at the servers
 //! - the *loader*, which passes the services in the configuration files to the registrar
 //! - the *Consul port*, which serves Consul's HTTP API
+//! - the *metrics port*, if there is one, which serves only metrics and health probes
 //!
-//! An agent without a Consul port has neither a registrar nor a loader.
+//! An agent without a Consul port has no registrar, no loader and no metrics port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -55,6 +56,8 @@ pub enum BindError {
     Dns(SocketAddr, io::Error),
     #[error("cannot serve Consul's API at {0}: {1}")]
     Consul(SocketAddr, io::Error),
+    #[error("cannot serve metrics at {0}: {1}")]
+    Metrics(SocketAddr, io::Error),
     #[error("{0}")]
     Registrations(String),
 }
@@ -82,6 +85,11 @@ impl Agent {
         self.consul.as_ref().map(|port| port.address)
     }
 
+    /// Returns the address for metrics, with the port that was chosen.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.consul.as_ref()?.metrics_listener.as_ref()?.local_addr().ok()
+    }
+
     /// Returns a function that makes the agent read [`Config::config_dirs`] again.
     pub fn reloader(&self) -> impl Fn() + use<> {
         let reload = self.reload.clone();
@@ -106,7 +114,7 @@ impl Agent {
             parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
 
-        let Some(ConsulPort { listener, file, saved, .. }) = self.consul else {
+        let Some(ConsulPort { listener, metrics_listener, file, saved, .. }) = self.consul else {
             // DNS needs the address too, for the machine's own node.
             parts.spawn(machine::follow_address(self.client, self.config, || {}));
             parts.join_all().await;
@@ -135,6 +143,10 @@ impl Agent {
         let _ = timeout(START_TIMEOUT, first_load).await;
 
         let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
+        let api = Arc::new(api);
+        if let Some(listener) = metrics_listener {
+            parts.spawn(consul::serve_metrics(listener, api.clone()));
+        }
         parts.spawn(consul::serve(listener, api));
         parts.join_all().await;
     }
@@ -209,6 +221,7 @@ impl DnsPorts {
 struct ConsulPort {
     listener: TcpListener,
     address: SocketAddr,
+    metrics_listener: Option<TcpListener>,
     file: RegistrationFile,
     /// The content of the file at startup.
     saved: SavedRegistrations,
@@ -218,9 +231,11 @@ impl ConsulPort {
     fn open(address: SocketAddr, config: &Config) -> Result<Self, BindError> {
         let listener = listen(address).map_err(|error| BindError::Consul(address, error))?;
         let address = listener.local_addr().map_err(|error| BindError::Consul(address, error))?;
+        let listen_for_metrics = |at| listen(at).map_err(|error| BindError::Metrics(at, error));
+        let metrics_listener = config.metrics.map(listen_for_metrics).transpose()?;
 
         let opened = RegistrationFile::open(config.registrations.as_deref(), address);
         let (file, saved) = opened.map_err(BindError::Registrations)?;
-        Ok(Self { listener, address, file, saved })
+        Ok(Self { listener, address, metrics_listener, file, saved })
     }
 }

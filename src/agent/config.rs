@@ -17,6 +17,8 @@ pub struct Config {
     pub dns: Vec<SocketAddr>,
     /// The address for Consul's API, and for the agent's health and metrics.
     pub consul: Option<SocketAddr>,
+    /// A second address with only the agent's health and metrics. It needs the Consul port.
+    pub metrics: Option<SocketAddr>,
     /// The domain under which DNS serves names, such as `quorate` in `web.service.quorate`.
     pub domain: DnsName,
     /// The only datacenter that clients may ask for.
@@ -63,6 +65,7 @@ impl Default for Config {
         Self {
             dns: vec![(Ipv4Addr::LOCALHOST, 8600).into()],
             consul: Some((Ipv4Addr::LOCALHOST, 8500).into()),
+            metrics: None,
             domain: DnsName("quorate".to_owned()),
             datacenter: DnsName("dc1".to_owned()),
             node_name: "localhost".to_owned(),

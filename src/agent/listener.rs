@@ -61,7 +61,7 @@ struct ConnectionGroup {
 /// Blocking queries may use at most three quarters of the connections. The others can be evicted,
 /// so a new connection is never rejected, and a connection flood cannot interrupt a blocking query.
 #[derive(Debug)]
-struct Connections {
+pub(crate) struct Connections {
     tables: Mutex<Tables>,
     /// One permit for each of `limit` connections. An evicted connection keeps its permit until its
     /// task has ended, so the limit bounds the memory that is really in use.
@@ -139,14 +139,11 @@ pub(crate) fn listen_with(socket: TcpSocket, address: SocketAddr) -> io::Result<
 /// Serves each connection in a task of its own, so that a panic ends only that connection.
 pub(crate) async fn accept<F>(
     listener: TcpListener,
-    limit: usize,
+    connections: Arc<Connections>,
     serve: impl Fn(TcpStream, Arc<Admission>) -> F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
-    let permits = Arc::new(Semaphore::new(limit));
-    let connections =
-        Arc::new(Connections { tables: Mutex::default(), permits, limit, began: Instant::now() });
     let mut tasks = JoinSet::new();
     loop {
         let (stream, caller) = match listener.accept().await {
@@ -184,6 +181,16 @@ pub(crate) async fn accept<F>(
 }
 
 impl Connections {
+    pub fn new(limit: usize) -> Arc<Self> {
+        let permits = Arc::new(Semaphore::new(limit));
+        Arc::new(Self { tables: Mutex::default(), permits, limit, began: Instant::now() })
+    }
+
+    /// Returns the number of blocking slots that are taken.
+    pub fn blocking_queries(&self) -> usize {
+        self.tables().blocking.len()
+    }
+
     fn tables(&self) -> MutexGuard<'_, Tables> {
         self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -299,11 +306,6 @@ impl Admission {
         let id = tables.blocking.insert(group, WEIGHT, self.accepted_ms, sender);
         debug_assert!(tables.blocking.len() <= slots, "more than {slots} blocking queries");
         Some(BlockingSlot { admission: self, id, displaced })
-    }
-
-    /// Returns the number of blocking slots that are taken at the connection's port.
-    pub fn blocking_queries(&self) -> usize {
-        self.connections.tables().blocking.len()
     }
 }
 

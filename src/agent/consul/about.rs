@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::State;
 use quorate_api::{ClusterStatus, Mode};
 use quorate_client::{AccessToken, Call};
@@ -14,7 +13,6 @@ use tokio::time::timeout;
 use super::api::ConsulApi;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain};
-use crate::listener::Admission;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The Consul version that the agent reports. Nomad rejects earlier versions.
@@ -40,10 +38,7 @@ pub(super) async fn ready(State(api): State<Arc<ConsulApi>>) -> Result<HttpRespo
 }
 
 /// Handles `/metrics`. The gauges are computed now, so that they cost nothing between scrapes.
-pub(super) async fn metrics(
-    State(api): State<Arc<ConsulApi>>,
-    Extension(admission): Extension<Arc<Admission>>,
-) -> HttpResponse {
+pub(super) async fn metrics(State(api): State<Arc<ConsulApi>>) -> HttpResponse {
     let metrics = &api.metrics;
     let state = api.catalogs.services.read();
     metrics.services.set(state.service_count() as i64);
@@ -57,7 +52,7 @@ pub(super) async fn metrics(
     metrics.is_complete.set(is_complete.into());
     metrics.is_current.set(is_current.into());
 
-    metrics.blocking_queries.set(admission.blocking_queries() as i64);
+    metrics.blocking_queries.set(api.connections.blocking_queries() as i64);
     api.registrar.set_gauges(metrics);
     plain(200, OPEN_METRICS, metrics.text())
 }

@@ -28,6 +28,7 @@ use crate::budget::AgentBudget;
 use crate::catalog::{Catalogs, Uncertain};
 use crate::config::Config;
 use crate::index::next_index;
+use crate::listener::Connections;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationError, Requester};
 
@@ -45,6 +46,7 @@ pub(crate) struct ConsulApi {
     pub(super) registrar: Arc<Registrar>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) budget: AgentBudget,
+    pub(super) connections: Arc<Connections>,
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
     pub(super) recent_lock: RecentLock,
@@ -108,6 +110,7 @@ impl ConsulApi {
             registrar,
             metrics,
             budget,
+            connections: Connections::new(budget.http_connections),
             limits: SharedLimits::new(&budget),
             coalescer: Coalescer::default(),
             recent_lock: RecentLock::default(),

@@ -52,4 +52,4 @@ pub(crate) use self::api::ConsulApi;
 pub use self::definition_files::{DefinitionReport, DefinitionVerdict};
 pub(crate) use self::loader::DefinitionLoader;
 pub use self::loader::check_definitions;
-pub(crate) use self::server::serve;
+pub(crate) use self::server::{serve, serve_metrics};

@@ -33,11 +33,21 @@ pub(super) fn router() -> Router<Arc<ConsulApi>> {
     router.fallback(not_implemented).method_not_allowed_fallback(not_implemented)
 }
 
-fn exact_routes() -> Router<Arc<ConsulApi>> {
+/// Returns the router of the metrics port, which other machines may reach.
+pub(super) fn metrics_router() -> Router<Arc<ConsulApi>> {
+    let reason = "this port serves only /metrics, /livez and /readyz: use the address in --consul";
+    monitoring_routes().fallback(async move || ApiError::new(404, reason))
+}
+
+fn monitoring_routes() -> Router<Arc<ConsulApi>> {
     Router::new()
         .route("/livez", any(about::alive))
         .route("/readyz", any(about::ready))
         .route("/metrics", any(about::metrics))
+}
+
+fn exact_routes() -> Router<Arc<ConsulApi>> {
+    monitoring_routes()
         .route("/v1/status/leader", get(about::leader))
         .route("/v1/status/peers", get(about::peers))
         .route("/v1/catalog/datacenters", get(about::datacenters))

@@ -35,7 +35,7 @@ use super::body::SHORT_LEN_MAX;
 use super::reports::RequestLine;
 use super::response::ApiError;
 use super::routes;
-use crate::listener::{Activity, Admission, accept};
+use crate::listener::{Activity, Admission, Connections, accept};
 
 /// The timeout for a request's headers, and for idle connections. Go's clients close an idle
 /// connection after 90 s. If the agent closed it first, a session renewal sent at that moment would
@@ -45,16 +45,29 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a request's first line and headers, in bytes.
 const HEAD_LEN_MAX: usize = 16 * 1024;
+/// Maximum number of connections at the metrics port. They cannot evict those of the Consul port.
+const METRICS_CONNECTIONS_MAX: usize = 16;
 
 /// Serves the API forever.
-pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
-    let api = Arc::new(api);
+pub(crate) async fn serve(listener: TcpListener, api: Arc<ConsulApi>) {
     let router = routes::router()
         .layer(from_fn_with_state(api.clone(), log_and_count))
         .layer(from_fn_with_state(api.clone(), track_sending))
         .with_state(api.clone());
 
-    accept(listener, api.budget.http_connections, |stream, admission| {
+    accept(listener, api.connections.clone(), |stream, admission| {
+        serve_connection(stream, admission, router.clone())
+    })
+    .await;
+}
+
+/// Serves only the metrics and the health probes, forever.
+pub(crate) async fn serve_metrics(listener: TcpListener, api: Arc<ConsulApi>) {
+    let router = routes::metrics_router()
+        .layer(from_fn_with_state(api.clone(), track_sending))
+        .with_state(api);
+
+    accept(listener, Connections::new(METRICS_CONNECTIONS_MAX), |stream, admission| {
         serve_connection(stream, admission, router.clone())
     })
     .await;

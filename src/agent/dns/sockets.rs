@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::datagram::{self, ReturnPath};
 use super::zone::{Attempt, DATAGRAM_LEN_MAX, Protocol, Zone};
-use crate::listener::{Activity, Admission, accept, listen_with};
+use crate::listener::{Activity, Admission, Connections, accept, listen_with};
 
 /// The time that a client has to send its next query and read the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,9 +61,10 @@ impl DnsSockets {
 
     /// Responds to queries forever.
     pub async fn serve(self, zone: Arc<Zone>, connections_max: usize) {
-        let connections = accept(self.tcp, connections_max, |stream, admission| {
-            serve_connection(stream, admission, zone.clone())
-        });
+        let connections =
+            accept(self.tcp, Connections::new(connections_max), |stream, admission| {
+                serve_connection(stream, admission, zone.clone())
+            });
         tokio::join!(serve_datagrams(Arc::new(self.udp), &zone), connections);
     }
 }

@@ -83,6 +83,16 @@ pub(crate) struct AgentArgs {
         value_parser = parse_port
     )]
     consul: Port,
+    /// A second address with only /livez, /readyz and /metrics, for other machines to scrape, such
+    /// as 0.0.0.0:8501, or off
+    #[arg(
+        long,
+        env = "QUORATE_AGENT_METRICS",
+        value_name = "ADDR",
+        default_value = "off",
+        value_parser = parse_port
+    )]
+    metrics: Port,
     /// The domain in DNS, as in web.service.quorate; with consul, existing configurations work
     #[arg(long, env = "QUORATE_DOMAIN", default_value = "quorate")]
     domain: DnsName,
@@ -128,7 +138,7 @@ pub(crate) struct AgentArgs {
     systemd: SystemdArgs,
 }
 
-/// The value of `--dns` or `--consul`.
+/// The value of `--dns`, `--consul` or `--metrics`.
 #[derive(Clone, Copy, Debug)]
 struct Port {
     /// The address to listen on, or `None` for `off`.
@@ -188,6 +198,9 @@ impl AgentArgs {
         if !self.config_dir.is_empty() && !has_consul {
             return Err("--config-dir needs the Consul port: remove --consul off");
         }
+        if self.metrics.address.is_some() && !has_consul {
+            return Err("--metrics needs the Consul port: remove --consul off");
+        }
         Ok(())
     }
 
@@ -209,6 +222,7 @@ impl AgentArgs {
         Config {
             dns: self.dns.iter().filter_map(|port| port.address).collect(),
             consul: self.consul.address,
+            metrics: self.metrics.address,
             domain: self.domain.clone(),
             datacenter: self.datacenter.clone(),
             node_name,
@@ -269,11 +283,15 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
     if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
         tracing::warn!(
             "the agent listens beyond loopback, without TLS: anybody who can reach it can read its \
-             catalog"
+             catalog. For Prometheus, --metrics is enough"
         );
     }
     // A script that has asked for port 0 learns the real ports from this line.
-    STDOUT.line(&json!({ "dns": dns.first(), "consul": consul }).to_string());
+    let mut addresses = json!({ "dns": dns.first(), "consul": consul });
+    if let Some(metrics) = agent.metrics_address() {
+        addresses["metrics"] = json!(metrics);
+    }
+    STDOUT.line(&addresses.to_string());
 
     let reload = agent.reloader();
     let reload_on_sighup = async {
@@ -295,6 +313,7 @@ fn with_advice(error: BindError) -> anyhow::Error {
     let advice = match error {
         BindError::Dns(..) => "choose another address with --dns, or pass --dns off",
         BindError::Consul(..) => "choose another address with --consul, or pass --consul off",
+        BindError::Metrics(..) => "choose another address with --metrics, or pass --metrics off",
         BindError::Registrations(_) => "--registrations chooses another file",
     };
     anyhow!("{error}; {advice}")

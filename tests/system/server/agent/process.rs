@@ -7,7 +7,7 @@ use std::process::Stdio;
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use serde_json::Value;
-use test_support::nodes::{Nodes, free_port, quorate, stderr};
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::{temporary, until};
 
 use super::support::{Agent, assert_error, command, join, node_and_agent};
@@ -112,6 +112,20 @@ fn an_agent_is_live_without_servers_and_ready_once_it_has_a_copy() {
 }
 
 #[test]
+fn the_metrics_port_serves_nothing_but_metrics_and_probes() {
+    let port = free_port();
+    let (_nodes, agent) = node_and_agent(&["--metrics", &format!("127.0.0.1:{port}")]);
+    let _blocked = agent.block("/v1/catalog/services", "60s");
+    agent.wait_blocking(1);
+
+    let call = |method, path| http(port, method, path, "").unwrap();
+    assert!(call("GET", "/metrics").body.contains("quorate_agent_blocking_queries 1\n"));
+    assert_eq!(call("GET", "/readyz").status, 200);
+    assert_error(&call("GET", "/v1/catalog/services"), 404, "--consul");
+    assert_error(&call("PUT", "/v1/kv/a"), 404, "--consul");
+}
+
+#[test]
 fn an_agent_that_cannot_start_says_which_flag_to_change() {
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -119,6 +133,8 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
         [tcp.local_addr(), udp.local_addr()].map(|address| address.unwrap().to_string());
     for (flags, code, text) in [
         (&["--consul", &tcp_taken][..], 3, "pass --consul off"),
+        (&["--metrics", &tcp_taken], 3, "pass --metrics off"),
+        (&["--metrics", "127.0.0.1:0", "--consul", "off"], 64, "needs the Consul port"),
         (&["--dns", &tcp_taken], 3, "pass --dns off"),
         (&["--dns", &udp_taken], 3, "pass --dns off"),
         (&["--dns", "off", "--consul", "off"], 64, "nothing to serve"),
