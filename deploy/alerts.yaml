@@ -220,7 +220,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The agent at {{ $labels.instance }} has no current copy of the catalog"
-          description: Read the agent's log. Do not restart the agent during an outage.
+          description: Read the agent's log.
           runbook_url: docs/operations/runbook.md#quorateagentcopystale
 
       # A new check starts as critical, and maintenance mode counts as a critical check.

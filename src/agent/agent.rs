@@ -15,6 +15,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use crate::dns::{DnsRuntime, DnsSockets, Zone};
 use crate::listener::listen;
 use crate::machine;
 use crate::metrics::Metrics;
-use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
+use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations, default_path};
 
 /// Maximum time for which one step of the startup may delay the Consul port. A slower step is
 /// completed by a background task.
@@ -177,8 +178,17 @@ impl Agent {
     ) -> Arc<Catalog> {
         let catalog = Arc::new(Catalog::new(self.config.catalog, followed));
         let prefixes = self.config.prefixes.clone();
-        parts.spawn(catalog::follow(client, followed, prefixes, catalog.clone()));
+        let file = if followed == Followed::Names { None } else { self.catalog_path() };
+        parts.spawn(catalog::follow(client, followed, prefixes, file, catalog.clone()));
         catalog
+    }
+
+    /// Returns the file for the copy of the services, which is beside that of the registrations.
+    fn catalog_path(&self) -> Option<PathBuf> {
+        // The default is named after a port, so a restart would not find that of a random port.
+        let address = self.config.consul.or(self.config.dns.first().copied());
+        let default = address.filter(|address| address.port() != 0).map(default_path);
+        Some(self.config.registrations.clone().or(default)?.with_added_extension("catalog"))
     }
 }
 

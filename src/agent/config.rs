@@ -33,7 +33,8 @@ pub struct Config {
     /// which is also the default for services.
     pub service_mode: Option<Mode>,
     /// The file that keeps registrations across restarts. The default is named after the Consul
-    /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration.
+    /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration. The catalog
+    /// is saved beside it, with the added extension `catalog`.
     pub registrations: Option<PathBuf>,
     /// The choice between copying the whole registry and only what this machine queries.
     pub catalog: CatalogMode,

@@ -2,7 +2,7 @@
 //! use the registry without a Quorate client.
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is an ordinary client of
-//! the servers' public API, and stores only the registrations of its own machine. It follows
+//! the servers' public API, and stores only its machine's registrations and its cache. It follows
 //! the rules G1 to G9 in `docs/internals/protocol/agent.md`.
 //!
 //! ```no_run
@@ -23,7 +23,7 @@
 //! - [`health`], [`registrations`]: the services of this machine, and their checks
 //! - [`dns`], [`consul`]: the two protocols
 //! - [`budget`], [`listener`]: resource limits, and connection eviction
-//! - [`index`], [`jitter`], [`metrics`]: small parts that the others share
+//! - [`index`], [`jitter`], [`metrics`], [`private_file`]: small parts that the others share
 
 #![warn(unnameable_types)]
 
@@ -39,6 +39,7 @@ mod jitter;
 mod listener;
 mod machine;
 mod metrics;
+mod private_file;
 mod registrations;
 
 pub use crate::agent::{Agent, BindError};

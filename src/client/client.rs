@@ -223,6 +223,15 @@ impl Client {
         self.servers.endpoints().map(ServerClient::url)
     }
 
+    /// Returns a text that changes with the servers, the access token or the cluster id. It is as
+    /// secret as the access token.
+    #[doc(hidden)]
+    pub fn access_settings(&self) -> String {
+        let mut each = Vec::from_iter(self.servers.endpoints().map(ServerClient::access_settings));
+        each.sort();
+        each.join(" ")
+    }
+
     /// Returns a client that uses this mode on the same servers.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_mode(&self, mode: Mode) -> Self {

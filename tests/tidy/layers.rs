@@ -16,8 +16,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("api/memory", &["model"]),
     ("agent/index", &[]),
     ("agent/jitter", &[]),
+    ("agent/private_file", &[]),
     ("agent/health", &[]),
-    ("agent/catalog", &["index", "health"]),
+    ("agent/catalog", &["index", "private_file", "health"]),
     ("agent/config", &["catalog"]),
     ("agent/budget", &["config"]),
     ("agent/listener", &[]),
@@ -26,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("agent/machine", &["jitter", "config", "metrics", "health", "catalog"]),
     (
         "agent/registrations",
-        &["jitter", "budget", "config", "metrics", "health", "catalog", "machine"],
+        &["jitter", "private_file", "budget", "config", "metrics", "health", "catalog", "machine"],
     ),
     (
         "agent/consul",

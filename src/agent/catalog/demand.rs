@@ -16,6 +16,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_api::Group;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Maximum number of unlisted services that are looked up in one [`LOOKUP_PERIOD`]. A search list
@@ -71,7 +72,7 @@ pub(crate) enum Need<'a> {
 }
 
 /// A part of the registry that a watch can select.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Subscription {
     /// Single groups. They do not matter if `has_all_groups` is set.
     pub groups: BTreeSet<Group>,
@@ -88,7 +89,8 @@ impl Subscription {
 /// The part of the registry that the machine has asked for, and the part that the copy has.
 ///
 /// Invariants:
-/// - `wanted` and `loaded` only grow, so a change of the filter never drops an entry.
+/// - `wanted` and `loaded` only grow, so a change of the filter never drops an entry. Only a
+///   restored copy has loaded more than is wanted, until the first complete state replaces it.
 /// - A group is wanted only if it exists or is registered here, so made-up names cost nothing.
 /// - A group is wanted together with its *spellings*, the listed groups that differ from it only in
 ///   case, so that a name resolves to the same group as in a full copy.
@@ -138,6 +140,10 @@ impl Demand {
             Some(groups) => groups,
             None => &[],
         }
+    }
+
+    pub fn list(&self) -> Vec<Group> {
+        self.listed.values().flatten().cloned().collect()
     }
 
     pub fn lists_any(&self) -> bool {

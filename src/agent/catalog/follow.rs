@@ -11,13 +11,18 @@
 //!    as current, so that the copy may report an entry as absent.
 //! 4. widens the watch's filter, if queries want more than an on-demand copy has (protocol G8).
 //!
-//! After any failure the copy is marked as stale, but keeps its entries.
+//! After any failure the copy is marked as stale, but keeps its entries. A failure before the first
+//! confirmation restores the saved copy, unless a server has contradicted its source.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use quorate_api::Code;
 use quorate_client::{Call, Cause, Client, Watch};
+use ring::digest::{SHA256, digest};
+use serde_json::json;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -25,6 +30,7 @@ use super::Catalog;
 use super::demand::Followed;
 use super::feed::Feed;
 use super::group_list::{look_up_unlisted, refresh_list};
+use super::saved::{self, CopySource, SavedCopy, SavingStatus};
 use super::scope::Scope;
 use super::staleness::{Staleness, stale_reason_of};
 use super::state::StaleReason;
@@ -36,15 +42,17 @@ const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of instances from which a full copy is large. Loading them takes about 5 MB.
 const LARGE_COPY: usize = 10_000;
 
-/// Follows the registry forever. Without prefixes it follows all keys.
+/// Follows the registry forever. Without prefixes it follows all keys. `file` keeps the copy across
+/// restarts.
 pub(crate) async fn follow(
     client: Client,
     followed: Followed,
     prefixes: Vec<String>,
+    file: Option<PathBuf>,
     catalog: Arc<Catalog>,
 ) {
     let is_full = catalog.read().demand.wanted.has_all_groups;
-    let follower = Follower {
+    let mut follower = Follower {
         client: client.clone(),
         followed,
         prefixes,
@@ -53,11 +61,25 @@ pub(crate) async fn follow(
         rejoin_deadline: None,
         staleness: Staleness::new(catalog.clone(), client.mode()),
         may_recommend: is_full,
+        is_full,
+        saved: None,
+        reported_source: None,
+    };
+
+    if let Some(path) = &file {
+        let saved = saved::load(path.clone()).await;
+        follower.saved = saved.filter(|saved| saved.source.settings == follower.hash_settings());
+    }
+    let saving = async {
+        if let Some(path) = file {
+            saved::keep_saving(path, catalog.clone()).await;
+        }
     };
 
     // An on-demand copy also has to know which of the groups that it lacks exist.
     tokio::join!(
         follower.run(),
+        saving,
         refresh_list(&client, &catalog),
         look_up_unlisted(&client, &catalog)
     );
@@ -76,6 +98,12 @@ struct Follower {
     staleness: Staleness,
     /// True if the copy is configured to be full, and the alternative has not been recommended yet.
     may_recommend: bool,
+    /// True if the copy is configured to be full.
+    is_full: bool,
+    /// The saved copy, until it is restored, contradicted or no longer needed.
+    saved: Option<SavedCopy>,
+    /// The result of the last successful check of the scope.
+    reported_source: Option<CopySource>,
 }
 
 impl Follower {
@@ -93,6 +121,7 @@ impl Follower {
         loop {
             if let Err(error) = self.follow_one_watch().await {
                 self.staleness.mark_fault(&error);
+                self.restore_saved();
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -160,7 +189,11 @@ impl Follower {
                 let update = update.map_err(|error| format!("the watch was rejected: {error}"))?;
                 feed.apply(&update);
                 if let Some(reason) = stale_reason_of(&update, &feed.watch) {
+                    let is_fault = matches!(reason, StaleReason::Fault(_));
                     self.staleness.mark_stale(reason);
+                    if is_fault {
+                        self.restore_saved();
+                    }
                 }
             }
 
@@ -194,6 +227,44 @@ impl Follower {
             self.staleness.mark_stale(StaleReason::Behind);
         }
         self.recommend_on_demand();
+
+        self.saved = None;
+        if self.catalog.read().saving_status() != SavingStatus::Valid {
+            self.set_source(self.reported_source.clone());
+        }
+    }
+
+    /// Serves the saved copy, if there still is one, because the registry cannot be read.
+    fn restore_saved(&mut self) {
+        let Some(saved) = self.saved.take() else { return };
+        tracing::warn!("the agent serves its saved catalog until it can read the registry");
+        self.catalog.change(|state| state.restore(saved, self.client.mode()));
+    }
+
+    /// Stops serving the saved copy and deletes its file, unless a server has reported the same
+    /// source. `None` means that the server has rejected the agent.
+    fn check_source(&mut self, reported: Option<&CopySource>) {
+        let is_contradicted = match &self.saved {
+            Some(saved) => Some(&saved.source) != reported,
+            None => self.catalog.read().source() != reported,
+        };
+        if is_contradicted || reported.is_none() {
+            self.saved = None;
+            self.set_source(None);
+        }
+    }
+
+    fn set_source(&self, source: Option<CopySource>) {
+        self.catalog.change(|state| state.set_source(source));
+        self.catalog.progress.send_replace(());
+    }
+
+    /// Returns a hash of the settings that decide what the copy contains.
+    fn hash_settings(&self) -> String {
+        let has_names = self.followed != Followed::Groups;
+        let access = self.client.access_settings();
+        let settings = (access, self.client.mode(), &self.prefixes, self.is_full, has_names);
+        HEXLOWER.encode(digest(&SHA256, json!(settings).to_string().as_bytes()).as_ref())
     }
 
     /// Logs a recommendation, once, if a full copy has become large.
@@ -209,9 +280,17 @@ impl Follower {
     }
 
     /// Asks a server which keys the watch can show. The error has advice for the operator.
-    async fn fetch_scope(&self) -> Result<Scope, String> {
-        let rights = self.client.call(Call::credential()).await;
-        let rights = rights.map_err(|error| match error.cause() {
+    async fn fetch_scope(&mut self) -> Result<Scope, String> {
+        let settings = self.hash_settings();
+        let result = self.client.call(Call::credential_and_cluster()).await;
+        if let Err(error) = &result
+            && let Some(Cause::Rejected { code, .. }) = error.cause()
+            && matches!(code, Code::Unauthorized | Code::Forbidden)
+        {
+            self.check_source(None);
+        }
+
+        let (rights, cluster) = result.map_err(|error| match error.cause() {
             Some(Cause::Rejected { code: Code::WrongCluster, .. }) => {
                 format!("{error}; check --endpoints and --cluster-id")
             }
@@ -222,7 +301,12 @@ impl Follower {
                 format!("{error}; check --endpoints, and for https --tls-roots and --tls-cert")
             }
         })?;
-        Ok(Scope::new(&self.prefixes, rights))
+
+        let scope = Scope::new(&self.prefixes, rights);
+        let source = CopySource { settings, cluster, scope: scope.clone() };
+        self.check_source(Some(&source));
+        self.reported_source = Some(source);
+        Ok(scope)
     }
 
     /// Sets the deadline for rejoining if the cluster was restored or rebuilt. Such a cluster

@@ -12,6 +12,7 @@
 //! - [`service_map`], [`state`]: the copy, and the rules for when it may report an entry as absent
 //! - [`filter`], [`feed`]: the watch that writes into the copy
 //! - [`staleness`], [`mod@follow`]: the task that decides when the copy is current
+//! - [`saved`]: the copy on disk, for an agent that starts during an outage
 //! - [`group_list`]: the names of the groups that are not copied
 //! - [`consistent`]: a temporary copy for one consistent query
 //! - this file: sharing the copy between tasks
@@ -26,6 +27,7 @@ mod group_list;
 mod host;
 mod instance;
 mod member;
+mod saved;
 mod scope;
 mod service_map;
 mod staleness;

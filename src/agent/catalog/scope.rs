@@ -5,9 +5,10 @@
 //! must not report such a key as absent (protocol G1).
 
 use quorate_api::CredentialBody;
+use serde::{Deserialize, Serialize};
 
 /// The keys that have a watched prefix, and are readable. The default scope is empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct Scope {
     /// The prefixes that the agent watches. The empty prefix covers all keys.
     pub watched: Vec<String>,

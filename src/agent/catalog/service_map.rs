@@ -14,6 +14,7 @@ use quorate_api::{Group, Member, Meta, Token};
 
 use super::demand::Subscription;
 use super::member::CatalogMember;
+use super::saved::SavedService;
 use crate::index::next_index;
 
 /// The members of all services.
@@ -105,6 +106,16 @@ impl ServiceMap {
     fn is_listed(&self, member: &CatalogMember) -> bool {
         self.withdrawn.is_empty()
             || !self.withdrawn.contains(&(member.service.clone(), member.member.clone()))
+    }
+
+    pub fn to_saved(&self) -> Vec<SavedService> {
+        let mut saved = Vec::new();
+        for (group, token) in self.spellings.values().flat_map(|spellings| &spellings.groups) {
+            let members = self.services[group].members.values();
+            let members = members.map(|it| (it.member.clone(), it.meta.clone())).collect();
+            saved.push(SavedService { group: group.clone(), token: token.to_string(), members });
+        }
+        saved
     }
 
     /// Returns one member of exactly this group.

@@ -8,6 +8,7 @@
 //!
 //! - *complete*: it has once received a whole state from a *trustworthy* server, which is a server
 //!   that is sure (`ap`) or reaches a majority (`cp`). It stays complete during an outage.
+//!   Until then, a copy that is *restored* from the agent's previous incarnation will do.
 //! - *loaded* for the queried part, if the agent copies services on demand (see [`Demand`]).
 //!
 //! To report an entry as absent, it also has to be:
@@ -20,12 +21,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, Member, Name};
+use quorate_api::{Entry, Group, Holder, Member, Mode, Name, Token};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
 use super::host::OwnerAddress;
 use super::member::CatalogMember;
+use super::saved::{CopySource, SavedCopy, SavedService, SavingStatus};
 use super::scope::Scope;
 use super::service_map::ServiceMap;
 
@@ -42,6 +44,11 @@ pub(crate) struct CatalogState {
     owners: BTreeMap<Name, OwnerAddress>,
     /// True once a trustworthy server has sent a whole state. It is never reset.
     is_complete: bool,
+    /// True while the entries of a saved copy are served. They are leftovers to the first watch.
+    is_restored: bool,
+    /// The source of the last complete state, unless a server has contradicted it since.
+    source: Option<CopySource>,
+    saving_status: SavingStatus,
     /// The reason why the copy is not current, if it is not.
     stale_reason: Option<StaleReason>,
     /// `cp`: the revision up to which the copy has all changes.
@@ -101,6 +108,9 @@ impl CatalogState {
             services: ServiceMap::new(),
             owners: BTreeMap::new(),
             is_complete: false,
+            is_restored: false,
+            source: None,
+            saving_status: SavingStatus::Starting,
             stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
             revision: 0,
             demand: Demand::beginning_with(first),
@@ -230,7 +240,7 @@ impl CatalogState {
 impl CatalogState {
     /// Fails unless the copy may serve any query. An on-demand copy also needs the list of groups.
     pub fn check_complete(&self) -> Result<(), Uncertain> {
-        if self.is_complete && self.demand.knows_groups() {
+        if (self.is_complete || self.is_restored) && self.demand.knows_groups() {
             return Ok(());
         }
         Err(Uncertain::Incomplete(self.load_obstacle()))
@@ -313,6 +323,11 @@ impl CatalogState {
     /// Marks the copy as complete within this scope.
     pub(super) fn mark_complete(&mut self, scope: &Scope) {
         self.is_complete = true;
+        self.is_restored = false;
+        self.set_scope(scope);
+    }
+
+    fn set_scope(&mut self, scope: &Scope) {
         if self.scope != *scope {
             self.scope.clone_from(scope);
             self.past_scopes.insert(scope.clone());
@@ -374,9 +389,69 @@ impl CatalogState {
     }
 }
 
+/// Saving and restoring.
+impl CatalogState {
+    pub(super) fn saving_status(&self) -> SavingStatus {
+        self.saving_status
+    }
+
+    pub(super) fn source(&self) -> Option<&CopySource> {
+        self.source.as_ref()
+    }
+
+    /// Records the source of a complete state, or with `None` that a server has contradicted it.
+    /// The latter also ends the service of a restored copy.
+    pub(super) fn set_source(&mut self, source: Option<CopySource>) {
+        self.saving_status =
+            if source.is_some() { SavingStatus::Valid } else { SavingStatus::Invalid };
+        self.source = source;
+        self.is_restored = false;
+    }
+
+    /// Returns what should be saved. A restored copy is not saved again, so that it ages.
+    pub(super) fn to_saved(&self) -> Option<SavedCopy> {
+        if !self.is_complete || !self.demand.knows_groups() {
+            return None;
+        }
+        Some(SavedCopy {
+            source: self.source.clone()?,
+            loaded: self.demand.loaded.clone(),
+            listed: self.demand.list(),
+            services: self.services.to_saved(),
+            owners: self.owners.iter().map(|(name, at)| (name.clone(), at.to_string())).collect(),
+        })
+    }
+
+    /// Begins to serve a saved copy. Entries that an unsure server has already sent are newer.
+    pub(super) fn restore(&mut self, saved: SavedCopy, mode: Mode) {
+        debug_assert!(!self.is_complete, "a saved copy is restored over a complete one");
+        for SavedService { group, token, members } in saved.services {
+            let Ok(token) = Token::parse(mode, &token) else { continue };
+            for (member, meta) in members {
+                if self.services.member(&group, &member).is_none()
+                    && let Some(new) = CatalogMember::new(&group, &member, &meta)
+                {
+                    self.services.insert(Arc::new(new), token);
+                }
+            }
+        }
+        for (name, owner) in saved.owners {
+            if let Some(address) = OwnerAddress::parse(&owner) {
+                self.owners.entry(name).or_insert(address);
+            }
+        }
+
+        self.demand.loaded = saved.loaded;
+        self.demand.set_list(saved.listed);
+        self.set_scope(&saved.source.scope);
+        self.source = Some(saved.source);
+        self.is_restored = true;
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use quorate_api::{Revision, Token, UnixMillis};
+    use quorate_api::{Revision, UnixMillis};
 
     use super::*;
 

@@ -375,6 +375,9 @@ impl Zone {
             return Some(format!("{}.node", self.config.node_name));
         }
 
+        // An incomplete copy may have saved entries that a server has contradicted.
+        state.check_complete().ok()?;
+
         // Prefer a member that an agent has registered. The node of any other member is named only
         // after its address, which for IPv6 is not a usable name.
         let key = address.to_string();

@@ -8,10 +8,10 @@
 //! Two more files are beside it: `FILE.lock`, which the running agent keeps locked, and briefly
 //! `FILE.new`, the next version.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use quorate_api::LeaseId;
@@ -19,6 +19,7 @@ use quorate_client::AccessToken;
 use serde::{Deserialize, Serialize};
 
 use super::registration::{LocalRegistration, read_token, write_token};
+use crate::private_file::{create_directory, parent, replace_private_file};
 
 /// The content of the file. The name of the registrations field carries the format version, so an
 /// agent rejects formats that it does not know.
@@ -138,23 +139,8 @@ impl RegistrationFile {
 
     fn write(&mut self, rows: Vec<LocalRegistration>, leases: Vec<SavedLease>) -> io::Result<()> {
         self.lock()?;
-
-        // The new version is created exclusively, because a file that is left over might have other
-        // permissions, or be somebody's symbolic link.
-        let new_path = self.path.with_added_extension("new");
-        match fs::remove_file(&new_path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            result => result?,
-        }
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new_path)?;
-
         let saved = SavedRegistrations { rows, leases, origin: self.origin()?.unwrap_or_default() };
-        file.write_all(&serde_json::to_vec(&saved)?)?;
-        file.sync_all()?;
-
-        // The rename is durable only once the directory is synced.
-        fs::rename(&new_path, &self.path)?;
-        sync_parent(&self.path)
+        replace_private_file(&self.path, &saved)
     }
 
     /// Takes the lock, unless this agent has it. The lock is on a separate file, because each save
@@ -194,32 +180,10 @@ fn is_unwritable(error: &io::Error) -> bool {
     )
 }
 
-fn default_path(port: SocketAddr) -> PathBuf {
+pub(crate) fn default_path(port: SocketAddr) -> PathBuf {
     let state_home = match std::env::var_os("XDG_STATE_HOME").map(PathBuf::from) {
         Some(path) if path.is_absolute() => path,
         Some(_) | None => std::env::home_dir().unwrap_or_default().join(".local/state"),
     };
     state_home.join(format!("quorate/agent-{}-{}.json", port.ip(), port.port()))
-}
-
-/// Returns the directory that contains a path, which is `.` for a bare file name.
-fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        Some(_) | None => Path::new("."),
-    }
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent(path))?.sync_all()
-}
-
-/// Creates a directory and its missing ancestors, so that they survive a power failure.
-fn create_directory(path: &Path) -> io::Result<()> {
-    let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect::<Vec<_>>();
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    for created in missing {
-        sync_parent(created)?;
-    }
-    Ok(())
 }

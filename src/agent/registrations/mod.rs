@@ -25,7 +25,7 @@ mod tests;
 pub(crate) use self::check::{
     CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX,
 };
-pub(crate) use self::file::{RegistrationFile, SavedRegistrations};
+pub(crate) use self::file::{RegistrationFile, SavedRegistrations, default_path};
 pub(crate) use self::permissions::{RegistrationError, Requester};
 pub(crate) use self::registrar::Registrar;
 pub(crate) use self::registration::{LocalRegistration, ServiceDefinition};

@@ -56,8 +56,8 @@ pub(crate) struct AgentArgs {
     /// List what works in --config-dir and what does not, and exit without registering anything
     #[arg(long, requires = "config_dir")]
     dry_run: bool,
-    /// The private file that keeps registrations across restarts [default:
-    /// ~/.local/state/quorate/agent-IP-PORT.json]
+    /// The private file that keeps registrations across restarts. FILE.catalog keeps the catalog
+    /// [default: ~/.local/state/quorate/agent-IP-PORT.json]
     #[arg(long, env = "QUORATE_REGISTRATIONS", value_name = "FILE")]
     registrations: Option<PathBuf>,
     #[command(flatten)]

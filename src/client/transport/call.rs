@@ -378,6 +378,15 @@ impl<'a> Call<'a, (), ()> {
         ask_node(Method::GET, "/v1/credential?".to_owned(), NO_BODY)
     }
 
+    /// Works like [`Call::credential`], and also returns the id of the server's cluster.
+    #[doc(hidden)]
+    pub fn credential_and_cluster() -> Call<'a, (CredentialBody, Option<String>), Cause> {
+        let add_cluster = |rights: Result<_, _>, response: &Response| {
+            Ok((rights?, response::cluster_id(response)))
+        };
+        Self::credential().map_result(add_cluster)
+    }
+
     /// Returns the rights of the client's credential, from a server at which they pass a check. A
     /// failed check counts as that server's rejection, so the others are asked too (protocol H9).
     pub fn checked_credential(

@@ -68,6 +68,13 @@ impl ServerClient {
         Self { endpoint, idle: Arc::default(), pools: Arc::default() }
     }
 
+    /// Returns the URL, the access token and the cluster id with which a request is sent now.
+    pub(crate) fn access_settings(&self) -> String {
+        let token = self.endpoint.credential.current();
+        let cluster = self.endpoint.cluster_id.as_ref().and_then(|id| id.to_str().ok());
+        [self.url(), token.expose().unwrap_or_default(), cluster.unwrap_or_default()].join(" ")
+    }
+
     /// Returns the server's URL.
     pub fn url(&self) -> &str {
         &self.endpoint.url

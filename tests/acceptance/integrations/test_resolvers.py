@@ -221,8 +221,8 @@ class Resolving:
         self.assert_resolves("wiki", "10.9.0.9")
 
         # An agent without a copy of the catalog cannot tell that a service does not exist, so musl
-        # needs the documented search order.
-        self.restart_agent(probe="livez")
+        # needs the documented search order. Other settings keep the agent from using its saved copy.
+        self.restart_agent("--prefix", "web", probe="livez")
         self.assertEqual(self.dig_agent("web.service.quorate", "A"), ("SERVFAIL", []))
         self.assert_resolves("wiki.corp.example", "10.9.0.9")
         self.use_name_servers(*self.name_servers, search="corp.example service.quorate")

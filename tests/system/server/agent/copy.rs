@@ -2,12 +2,14 @@
 //! be certain (protocol G1).
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use test_support::nodes::{Nodes, http};
-use test_support::until;
+use test_support::{temporary, until};
 
 use super::support::{
     Agent, Credential, GuardedNode, MODES, assert_error, join, leave, node_and_agent,
@@ -93,6 +95,72 @@ fn without_servers_the_copy_is_kept_and_only_unknown_addresses_get_nxdomain() {
     agents[0].wait_current(true);
     assert_lists(&agents[0], &WEB);
     assert_absent(&agents[0], "db");
+}
+
+/// Waits until an agent has saved `web`, and returns the path of the file.
+fn wait_saved(registrations: &Path) -> PathBuf {
+    let path = registrations.with_added_extension("catalog");
+    until("the copy is saved", || fs::read_to_string(&path).is_ok_and(|it| it.contains(WEB[0])));
+    path
+}
+
+#[test]
+fn an_agent_that_restarts_during_an_outage_serves_its_saved_copy() {
+    let mut nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    join(port, "cp", "web", &WEB, &[]);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let start = |flags: &[&str]| {
+        Agent::start(&[port], &[&["--registrations", file.to_str().unwrap()], flags].concat())
+    };
+    let agent = start(&[]);
+    let saved = wait_saved(&file);
+    assert_eq!(fs::metadata(&saved).unwrap().permissions().mode() & 0o777, 0o600);
+    drop(agent);
+    leave(port, "cp", "web", WEB[2]);
+    nodes.kill(0);
+
+    let token = dir.path().join("token");
+    fs::write(&token, "another").unwrap();
+    for flags in [["--cluster-id", "other"], ["--credential-file", token.to_str().unwrap()]] {
+        let agent = start(&flags);
+        until("the agent has failed", || agent.get("/readyz").body.contains("--endpoints"));
+        assert_uncertain(&agent, "web", "no copy");
+    }
+
+    let agent = start(&[]);
+    agent.wait_members("web", &WEB);
+    assert_lists(&agent, &WEB);
+    assert_uncertain(&agent, "db", "may be out of date");
+
+    nodes.restart(0);
+    agent.wait_members("web", &WEB[..2]);
+    assert_absent(&agent, "db");
+}
+
+#[test]
+fn a_saved_copy_is_deleted_when_the_agents_access_token_is_revoked() {
+    let writer = Credential::new("writer", &[], &[""]);
+    let reader = Credential::new("reader", &["web"], &[]);
+    let node = GuardedNode::start(&[&writer.line, &reader.line]);
+    node.join(&writer, "cp", "web", WEB[0]);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let start = || node.agent(&reader, &["--registrations", file.to_str().unwrap()]);
+    let agent = start();
+    let saved = wait_saved(&file);
+    let content = fs::read(&saved).unwrap();
+
+    node.rewrite(&[&writer.line]);
+    until("the file is deleted", || !saved.exists());
+    drop(agent);
+
+    // The agent was not running at the time of the revocation.
+    fs::write(&saved, content).unwrap();
+    let agent = start();
+    until("the file is deleted again", || !saved.exists());
+    assert_uncertain(&agent, "web", "no copy");
 }
 
 #[test]

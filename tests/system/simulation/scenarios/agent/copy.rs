@@ -1,10 +1,13 @@
 //! The agent's copy of the registry (protocol G1), and its parts on demand (protocol G8).
 
+use std::fs;
+
 use hickory_proto::op::ResponseCode::{NXDomain, NoError, ServFail};
 use hickory_proto::rr::RecordType::{A, AAAA, SRV};
 use quorate_agent::CatalogMode;
 use quorate_api::Mode;
 use serde_json::json;
+use test_support::temporary;
 use tokio::time::{Instant, sleep};
 
 use super::fixture::{
@@ -122,6 +125,44 @@ fn g1_entries_that_a_new_cp_cluster_lacks_stay_for_30_seconds() {
         assert_eq!(agent.instances("web").await.unwrap(), [TWO]);
         assert_eq!(agent.dns_code("boss.name", SRV), NXDomain);
     });
+}
+
+#[test]
+fn g1_a_saved_copy_is_served_without_a_quorum_but_not_for_another_cluster() {
+    for (mode, catalog) in [(Mode::Cp, CatalogMode::OnDemand), (Mode::Ap, CatalogMode::Full)] {
+        simulated(async |simulation, test| {
+            let nodes = servers(&simulation, &test, 3).await;
+            join(&nodes, mode, "web", ONE).await;
+            let dir = temporary();
+            let plan = || {
+                let mut plan = AgentPlan::new(mode);
+                plan.config.catalog = catalog;
+                plan.config.registrations = Some(dir.path().join("registrations"));
+                plan
+            };
+            let saved = dir.path().join("registrations.catalog");
+            let agent = plan().ready(&nodes).await;
+            agent.wait_instances("web", &[ONE]).await;
+            let has_web = async || fs::read_to_string(&saved).is_ok_and(|it| it.contains(ONE));
+            until("the copy is saved", has_web).await;
+            agent.machine.kill();
+
+            nodes.isolate(1);
+            until("it is unsure", async || nodes.status(1).await["ap"]["sure"] == false).await;
+            let agent = plan().ready(&nodes).await;
+            assert_eq!(agent.instances("web").await.unwrap(), [ONE]);
+            assert_fails(agent.instances("db").await, "may be out of date");
+            agent.machine.kill();
+
+            let id = nodes.status(1).await["cluster"].take();
+            let text = fs::read_to_string(&saved).unwrap();
+            fs::write(&saved, text.replace(id.as_str().unwrap(), "another")).unwrap();
+            let agent = plan().start(&nodes).await;
+            until("the file is deleted", async || !saved.exists()).await;
+            sleep(seconds(10)).await;
+            assert_fails(agent.instances("web").await, "no copy");
+        });
+    }
 }
 
 #[test]
