@@ -271,7 +271,7 @@ impl Client {
     }
 
     /// `ap`: makes each write wait until this many nodes have stored it. If fewer do, the
-    /// write fails with [`Error::Unknown`].
+    /// write fails with [`Error::Unknown`]. A lease restores and releases its entries regardless.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_acks(&self, nodes: usize) -> Self {
         self.with_options(CallOptions { acks: Some(nodes), ..self.options.clone() })

@@ -26,7 +26,7 @@ use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
 use crate::error::{Cause, Causes, Error};
 use crate::event::LeaseLoss;
 use crate::transport::epoch::OwnLease;
-use crate::transport::options::deadline_in;
+use crate::transport::options::{CallOptions, deadline_in};
 
 impl Client {
     /// Creates a lease that keeps itself alive, for entries that should expire when this process
@@ -357,7 +357,11 @@ impl Lease {
         loop {
             let lease = leases.borrow_and_update().clone();
             let time_left = deadline.saturating_duration_since(Instant::now());
-            let client = renewer.client.with_timeout(time_left);
+            let client = renewer.client.with_options(CallOptions {
+                timeout: time_left,
+                acks: renewer.acks,
+                ..renewer.client.options().clone()
+            });
             match renewer.write_entry(&client, &holder, &action, &lease, Purpose::Bind).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease.id);

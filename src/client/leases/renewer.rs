@@ -25,6 +25,7 @@ use crate::clock::BootInstant;
 use crate::entries::{GrantedEntry, ended, granted};
 use crate::error::Error;
 use crate::event::{ClientEvent, LeaseLoss, MoveReason};
+use crate::transport::options::CallOptions;
 use crate::transport::call::{Call, Resend};
 use crate::transport::epoch::OwnLease;
 use crate::transport::failover::ServerPosition;
@@ -46,7 +47,11 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 ///   Otherwise `final_loss` is never set.
 #[derive(Debug)]
 pub(super) struct LeaseRenewer {
+    /// A client whose writes need only one `ap` server. A holder must be able to restore and
+    /// release its entries, and to learn of a loss, while other servers are down.
     pub client: Client,
+    /// The number of `ap` servers that must have each write of the application.
+    pub acks: Option<usize>,
     pub recovery: Recovery,
     pub ttl: Duration,
     /// The current lease, or the lost one until it is replaced.
@@ -111,7 +116,8 @@ impl LeaseRenewer {
 
     fn new(client: &Client, lease: NewLease, recovery: Recovery) -> Self {
         Self {
-            client: client.clone(),
+            client: client.with_options(CallOptions { acks: None, ..client.options().clone() }),
+            acks: client.options().acks,
             recovery,
             ttl: lease.ttl,
             lease: watch::Sender::new(Arc::new(lease.own)),

@@ -210,7 +210,7 @@ fn common_headers(
         ),
         (
             "Quorate-Acks",
-            "With `w`: the servers that have the write out of the number requested, such as `1/2`.",
+            "With `w`: the servers that have the write out of the number requested, such as `2/2`.",
         ),
     ]);
 

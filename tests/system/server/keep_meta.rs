@@ -26,7 +26,7 @@ fn the_same_owner_or_member_keeps_its_metadata_unless_new_metadata_is_given() {
 
         let mut commands = vec!["register config --owner a", "join web a", &by_token, &by_revision];
         if mode == "ap" {
-            commands.extend(["register config --owner a --w 2", "join web a --w 2"]);
+            commands.extend(["register config --owner a --w 1", "join web a --w 1"]);
         }
         commands.extend([
             "register config --owner a --if-match *",
