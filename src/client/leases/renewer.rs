@@ -25,10 +25,10 @@ use crate::clock::BootInstant;
 use crate::entries::{GrantedEntry, ended, granted};
 use crate::error::Error;
 use crate::event::{ClientEvent, LeaseLoss, MoveReason};
-use crate::transport::options::CallOptions;
 use crate::transport::call::{Call, Resend};
 use crate::transport::epoch::OwnLease;
 use crate::transport::failover::ServerPosition;
+use crate::transport::options::CallOptions;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 
 /// The delay after a failed request is the TTL divided by this number, clamped to the two bounds

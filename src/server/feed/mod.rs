@@ -171,6 +171,8 @@ impl Feed<ChangeSet> {
         let is_wanted =
             |change: &Change| matches!(change.subject(), Some(Subject::Name(name)) if wants(name));
 
+        numbers.start = self.renumber(numbers.start);
+
         // The lock is released between slices of the search, so that writers can append. They may
         // drop events meanwhile, so the bounds are checked each time.
         while numbers.start < numbers.end {

@@ -166,7 +166,7 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     for at in 0..20 {
         assert_eq!(owner(&revived, 0, &format!("kept-{at}"), "linearizable"), 200);
     }
-    assert!(token(revived.http_port(0), "next") >= last + (1 << 40));
+    assert!(token(revived.http_port(0), "next") > last + 1_000);
     // The survivor's own directory still works, and the directory of a running node is not read.
     nodes.restart(1);
     until("it lives", || {

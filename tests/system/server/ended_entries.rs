@@ -128,7 +128,7 @@ fn join_and_run_join_again_when_their_member_has_vanished() {
 
 #[test]
 fn a_keep_alive_with_a_fencing_token_fails_once_the_name_is_released() {
-    let nodes = Nodes::start(1, &[]);
+    let nodes = Nodes::start(1, &["--count-from-one"]);
     let succeeds = |args: &[&str]| succeeds(nodes.http_port(0), "cp", args);
     assert!(succeeds(&["lease", "create", "--id", "l"]));
     assert!(succeeds(&["register", "job", "--owner", "a", "--lease", "l"]));

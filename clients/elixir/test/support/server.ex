@@ -14,7 +14,7 @@ defmodule Server do
   @doc "Starts a server with an empty disk, and waits until it serves. Returns its Erlang port."
   def start(http, flags \\ "") do
     script = """
-    exec #{System.get_env("QUORATE", "quorate")} serve --exit-with-stdin --found-after-ms 0 \
+    exec #{System.get_env("QUORATE", "quorate")} serve --exit-with-stdin --found-after-ms 0 --count-from-one \
       --data data --http 127.0.0.1:#{http} --peer 127.0.0.1:#{Cluster.free_port()} #{flags} 2>log
     """
 
