@@ -69,7 +69,8 @@ fn a_restored_cluster_has_the_backups_content_and_fencing_tokens_never_decrease(
     let port = anew.http_port(0);
     assert_eq!(names(port), before, "all fencing tokens and metadata should match");
     assert_ne!(http(port, "GET", "/v1/cluster", "").unwrap().json()["cluster"], old);
-    assert!(token(port, "fresh", "c") > after_backup);
+    assert!(token(port, "fresh", "c") > after_backup + 1_000);
+    assert!(token(port, "fresher", "c") > after_backup);
 
     // The two clusters reject each other on the links of both modes.
     let begun = Instant::now();
