@@ -14,8 +14,8 @@
 //! 2. Is it this node's job? Normally the loser's *home*, the node that created the grant, does it.
 //!
 //! A *twin* is a grant with the winner's owner and another lease. It may belong to a second
-//! process, or to the winner's own process after a failover. It loses only once the winner's lease
-//! has been kept alive again, because a client that has failed over abandons its previous lease.
+//! process, or to the winner's own process after a failover. It loses only if the winner's lease is
+//! still being kept alive, because a client that has failed over abandons its previous lease.
 //!
 //! [`ConflictResolver`] withdraws the grants, and retries on later ticks if it cannot act yet.
 //! [`ConflictView`] decides the two questions for it. [`RecordRetention`], at the end of the file,
@@ -36,6 +36,9 @@ use crate::replica::Replica;
 
 /// The time for which a record is kept after it was acknowledged.
 const RETENTION_AFTER_ACK_MS: u64 = 3_600_000;
+/// The time by which two keep-alives must be apart to prove a live holder. Those that a client has
+/// abandoned may arrive late, but then arrive alone, or together when a paused node resumes.
+const KEEP_ALIVE_GAP_MS: u64 = 1_000;
 /// Maximum number of names examined in one batch.
 const NAMES_PER_BATCH_MAX: usize = 500;
 /// Maximum number of records that one tick drops to free memory.
@@ -53,8 +56,30 @@ pub struct ConflictResolver {
     pub(super) undecided: BTreeSet<Name>,
     /// The last name examined, after which the next batch starts.
     last_retried: Option<Name>,
-    /// The time at which each undecided name was first seen with a twin.
-    twins_since_ms: BTreeMap<Name, u64>,
+    /// The undecided names that have a twin.
+    twins: BTreeMap<Name, KeepAliveCount>,
+}
+
+/// The keep-alives that a winner's lease has had at this node since its name has had a twin.
+#[derive(Debug)]
+struct KeepAliveCount {
+    winner: OpId,
+    count: u8,
+    /// The time after which the next keep-alive counts.
+    after_ms: u64,
+}
+
+impl KeepAliveCount {
+    /// Notes the time of the latest keep-alive, and returns whether a live process sends them.
+    fn has_live_holder(&mut self, kept_alive_ms: Option<u64>) -> bool {
+        if let Some(kept_alive_ms) = kept_alive_ms
+            && kept_alive_ms > self.after_ms
+        {
+            self.count = self.count.saturating_add(1);
+            self.after_ms = kept_alive_ms + KEEP_ALIVE_GAP_MS;
+        }
+        self.count >= 2
+    }
 }
 
 impl ConflictResolver {
@@ -89,14 +114,12 @@ impl ConflictResolver {
     /// further losers.
     fn resolve(&mut self, names: Vec<Name>, node: LeaseHandler) {
         for name in names {
-            let twins_since_ms = self.twins_since_ms.remove(&name).unwrap_or(node.now.ms);
+            let mut keep_alives = self.twins.remove(&name);
             let decision =
-                ConflictView { node: node.view() }.decide(&name, twins_since_ms, node.now);
+                ConflictView { node: node.view() }.decide(&name, &mut keep_alives, node.now);
 
-            if decision.awaits_keep_alive {
-                self.twins_since_ms.insert(name.clone(), twins_since_ms);
-            }
             if !decision.is_resolved {
+                self.twins.extend(keep_alives.map(|keep_alives| (name.clone(), keep_alives)));
                 self.undecided.insert(name);
             }
             for defeat in decision.defeats {
@@ -124,15 +147,11 @@ struct Decision {
     defeats: Vec<Defeat>,
     /// True if no loser is left after those withdrawals.
     is_resolved: bool,
-    /// True if a twin is left, because the winner's lease has not been kept alive here yet.
-    awaits_keep_alive: bool,
 }
 
 impl Decision {
-    const NO_CONFLICT: Self =
-        Self { defeats: Vec::new(), is_resolved: true, awaits_keep_alive: false };
-    const POSTPONED: Self =
-        Self { defeats: Vec::new(), is_resolved: false, awaits_keep_alive: false };
+    const NO_CONFLICT: Self = Self { defeats: Vec::new(), is_resolved: true };
+    const POSTPONED: Self = Self { defeats: Vec::new(), is_resolved: false };
 }
 
 /// A read-only view of what decides a conflict: this node's state, and the peers that it can reach.
@@ -142,7 +161,8 @@ struct ConflictView<'a> {
 
 impl ConflictView<'_> {
     /// Picks the losers of a name. The best-ranked active grant is never one of them.
-    fn decide(&self, name: &Name, twins_since_ms: u64, now: Now) -> Decision {
+    /// `keep_alives` carries the evidence against twins from one call to the next.
+    fn decide(&self, name: &Name, keep_alives: &mut Option<KeepAliveCount>, now: Now) -> Decision {
         let grants = &self.node.replica.map.grants;
         let Some(competitors) = grants.names().get(name) else { return Decision::NO_CONFLICT };
         let Some(best) = competitors.shown(&grants.visibility) else {
@@ -169,10 +189,13 @@ impl ConflictView<'_> {
 
         // Only the node that receives the winner's keep-alives knows that it has a live holder, so
         // that node withdraws the twins (protocol A7).
-        let kept_alive_ms = winner.lease.as_ref().and_then(|lease| self.node.kept_alive_ms(lease));
-        let has_live_holder = kept_alive_ms > Some(twins_since_ms);
-        let awaits_keep_alive =
-            !has_live_holder && losers.iter().any(|loser| is_twin(loser, winner));
+        let has_twin = losers.iter().any(|loser| is_twin(loser, winner));
+        keep_alives.take_if(|count| !has_twin || count.winner != winner.id);
+        let has_live_holder = has_twin && {
+            let first = KeepAliveCount { winner: winner.id, count: 0, after_ms: now.ms };
+            let latest_ms = winner.lease.as_ref().and_then(|lease| self.node.kept_alive_ms(lease));
+            keep_alives.get_or_insert(first).has_live_holder(latest_ms)
+        };
 
         let defeats = losers
             .iter()
@@ -195,7 +218,7 @@ impl ConflictView<'_> {
         // Keep the name if other nodes must withdraw some of the losers. If such a node goes down
         // first, its job may pass to this one.
         let is_resolved = defeats.len() == losers.len();
-        Decision { defeats, is_resolved, awaits_keep_alive }
+        Decision { defeats, is_resolved }
     }
 
     /// Returns whether the winner may already have been deleted, so that resolution has to wait

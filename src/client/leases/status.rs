@@ -47,7 +47,7 @@ pub enum NameLoss {
     #[error("the member was removed from its group")]
     Removed { was: Holder },
     /// `ap`: the name was granted twice, and this grant has lost.
-    #[error("the name was granted twice, and {} keeps it", .0.winner.owner)]
+    #[error("the name was granted twice, and the other holder, {}, keeps it", .0.winner.owner)]
     Conflict(ConflictRecord),
     /// `ap`: the client tried to register the name again, but it has another owner now.
     #[error("the name was taken by {}", .current.holder_text())]

@@ -249,7 +249,7 @@ fn a7_of_two_live_holders_with_one_owner_one_loses() {
 
     let mut losers = Vec::new();
     for _ in 0..5 {
-        cluster.run(1_000);
+        cluster.run(2_000);
         let records = leases.iter().flat_map(|(node, lease)| lost(&mut cluster, *node, lease, &[]));
         losers = Vec::from_iter(records.map(|record| record.loser.token));
     }
@@ -270,8 +270,13 @@ fn a7_the_same_owner_keeps_both_grants_while_the_better_lease_is_not_kept_alive(
     cluster.run(800);
     cluster.heal();
     cluster.run(1_000);
-    assert!(lost(&mut cluster, 2, &right, &[]).is_empty());
-    cluster.run(500);
+
+    // Keep-alives that the holder had sent before it failed over arrive late.
+    for _ in 0..3 {
+        assert!(lost(&mut cluster, 1, &left, &[]).is_empty());
+        assert!(lost(&mut cluster, 2, &right, &[]).is_empty());
+        cluster.run(200);
+    }
     assert!(cluster.losers(1).is_empty());
 
     // Each entry depends on its own lease. When one lease expires, the other entry stays.
