@@ -37,7 +37,7 @@ mod tags;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use quorate_api::{Group, Member, Name};
+use quorate_api::{Group, Member, Meta, Name};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -184,10 +184,10 @@ impl Catalog {
         }
     }
 
-    /// Stops or resumes listing a member of this machine. In an outage, the registry cannot report
-    /// that the member has failed.
-    pub fn set_withdrawn(&self, key: &(Group, Member), is_withdrawn: bool) {
-        self.change(|state| state.set_withdrawn(key, is_withdrawn));
+    /// Records whether this agent wants one of its members to be listed, and with which metadata.
+    /// The catalog omits a withdrawn member immediately, even if no server can be reached.
+    pub fn set_wanted(&self, key: &(Group, Member), meta: Option<Meta>) {
+        self.change(|state| state.set_wanted(key, meta));
     }
 
     /// Waits until `find` returns a value. `find` is called again only after a signal of

@@ -53,11 +53,14 @@ pub(super) struct SavedService {
     /// The lowest fencing token, which decides between groups that differ only in case.
     pub token: String,
     pub members: Vec<(Member, Meta)>,
+    /// The members that this agent has published. They may have failed since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own: Vec<Member>,
 }
 
 impl Hash for SavedService {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (&self.group, &self.token).hash(hasher);
+        (&self.group, &self.token, &self.own).hash(hasher);
         for (member, meta) in &self.members {
             (member, meta.as_str()).hash(hasher);
         }
@@ -186,6 +189,7 @@ mod tests {
         let mut state = CatalogState::new(Subscription::default());
         state.restore(copy, Mode::Cp);
         assert_eq!(state.members("web", &["blue"]).unwrap()[0].port, 80);
+        assert_eq!(state.members("web", &[]).unwrap().len(), 1, "nobody wants the own member");
         assert_eq!(state.owner("boss").unwrap().unwrap().port, Some(81));
         assert!(state.members("db", &[]).is_err());
 

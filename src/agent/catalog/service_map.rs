@@ -32,7 +32,12 @@ pub(super) struct ServiceMap {
     spellings: BTreeMap<String, Spellings>,
     /// The members in `services`, by each of their [`machine_keys`].
     machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
-    /// The members in `services` that this agent has withdrawn, and that lists therefore omit.
+    /// The members that this agent wants in the registry, with their metadata.
+    wanted: BTreeMap<(Group, Member), Meta>,
+    /// The members in `services` that this agent has published.
+    own: BTreeSet<(Group, Member)>,
+    /// The members in `own` that are not `wanted`. Lists omit them, because the registry cannot
+    /// report their failure during an outage.
     withdrawn: BTreeSet<(Group, Member)>,
     /// The index of the last change of any service.
     index: u64,
@@ -66,6 +71,8 @@ impl ServiceMap {
             instance_count: 0,
             spellings: BTreeMap::new(),
             machines: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            own: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
             index,
             absent_index: index,
@@ -113,7 +120,14 @@ impl ServiceMap {
         for (group, token) in self.spellings.values().flat_map(|spellings| &spellings.groups) {
             let members = self.services[group].members.values();
             let members = members.map(|it| (it.member.clone(), it.meta.clone())).collect();
-            saved.push(SavedService { group: group.clone(), token: token.to_string(), members });
+            let own = self.own.iter().filter(|(of, _)| of == group);
+            let own = own.map(|(_, member)| member.clone()).collect();
+            saved.push(SavedService {
+                group: group.clone(),
+                token: token.to_string(),
+                members,
+                own,
+            });
         }
         saved
     }
@@ -189,6 +203,7 @@ impl ServiceMap {
 
         let lowest_token = self.raise_index(group).groups.entry(group.clone()).or_insert(token);
         *lowest_token = token.min(*lowest_token);
+        self.note_if_own(&(group.clone(), member.clone()));
     }
 
     pub fn remove(&mut self, group: &Group, member: &Member) {
@@ -214,21 +229,37 @@ impl ServiceMap {
         self.remove_derived(&removed);
     }
 
-    /// Omits a member from lists until the registry removes or replaces it, or lists it again.
-    pub fn set_withdrawn(&mut self, key: &(Group, Member), is_withdrawn: bool) {
-        let (group, member) = key;
-        if self.member(group, member).is_none() {
-            return;
-        }
-
-        let has_changed = if is_withdrawn {
-            self.withdrawn.insert(key.clone())
-        } else {
+    /// Records the metadata with which this agent wants a member to be listed, or that it does not.
+    pub fn set_wanted(&mut self, key: &(Group, Member), meta: Option<Meta>) {
+        let has_changed = if let Some(meta) = meta {
+            self.wanted.insert(key.clone(), meta);
+            self.note_if_own(key);
             self.withdrawn.remove(key)
+        } else {
+            self.wanted.remove(key);
+            self.own.contains(key) && self.withdrawn.insert(key.clone())
         };
         if has_changed {
-            self.raise_index(group);
+            self.raise_index(&key.0);
         }
+    }
+
+    /// Marks a member as published by this agent, if it is exactly the wanted one. Another agent
+    /// may have published the same address.
+    fn note_if_own(&mut self, key: &(Group, Member)) {
+        if let Some(meta) = self.wanted.get(key)
+            && self.member(&key.0, &key.1).is_some_and(|listed| listed.is_described_by(meta))
+        {
+            self.own.insert(key.clone());
+        }
+    }
+
+    /// Marks a member of a saved copy as published by this agent.
+    pub fn restore_own(&mut self, key: (Group, Member)) {
+        if !self.wanted.contains_key(&key) {
+            self.withdrawn.insert(key.clone());
+        }
+        self.own.insert(key);
     }
 
     /// Raises the index of a service, and of the list of all services.
@@ -241,11 +272,14 @@ impl ServiceMap {
 
     /// Forgets what this map has derived from a member that was removed or replaced.
     fn remove_derived(&mut self, removed: &CatalogMember) {
-        self.withdrawn.remove(&(removed.service.clone(), removed.member.clone()));
+        let removed_key = (removed.service.clone(), removed.member.clone());
+        self.own.remove(&removed_key);
+        self.withdrawn.remove(&removed_key);
+
         self.instance_count -= removed.summaries().len();
         for key in machine_keys(removed) {
             let Some(members) = self.machines.get_mut(&key) else { continue };
-            members.remove(&(removed.service.clone(), removed.member.clone()));
+            members.remove(&removed_key);
             if members.is_empty() {
                 self.machines.remove(&key);
             }

@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_api::{Entry, Group, Holder, Member, Mode, Name, Token};
+use quorate_api::{Entry, Group, Holder, Member, Meta, Mode, Name, Token};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
@@ -356,9 +356,9 @@ impl CatalogState {
         }
     }
 
-    /// See [`Catalog::set_withdrawn`](super::Catalog::set_withdrawn).
-    pub(super) fn set_withdrawn(&mut self, key: &(Group, Member), is_withdrawn: bool) {
-        self.services.set_withdrawn(key, is_withdrawn);
+    /// See [`Catalog::set_wanted`](super::Catalog::set_wanted).
+    pub(super) fn set_wanted(&mut self, key: &(Group, Member), meta: Option<Meta>) {
+        self.services.set_wanted(key, meta);
     }
 
     pub(super) fn remove(&mut self, holder: &Holder) {
@@ -425,13 +425,16 @@ impl CatalogState {
     /// Begins to serve a saved copy. Entries that an unsure server has already sent are newer.
     pub(super) fn restore(&mut self, saved: SavedCopy, mode: Mode) {
         debug_assert!(!self.is_complete, "a saved copy is restored over a complete one");
-        for SavedService { group, token, members } in saved.services {
+        for SavedService { group, token, members, own } in saved.services {
             let Ok(token) = Token::parse(mode, &token) else { continue };
             for (member, meta) in members {
                 if self.services.member(&group, &member).is_none()
                     && let Some(new) = CatalogMember::new(&group, &member, &meta)
                 {
                     self.services.insert(Arc::new(new), token);
+                    if own.contains(&member) {
+                        self.services.restore_own((group.clone(), member));
+                    }
                 }
             }
         }

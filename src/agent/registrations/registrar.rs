@@ -82,9 +82,14 @@ impl Registrar {
         catalog: Arc<Catalog>,
         saved: SavedRegistrations,
     ) -> Self {
+        let table = RegistrationTable::new(config.clone(), saved.rows);
+        for (key, member) in table.wanted(|_| true) {
+            catalog.set_wanted(&key, Some(member.meta));
+        }
+
         Self {
             client,
-            table: Mutex::new(RegistrationTable::new(config.clone(), saved.rows)),
+            table: Mutex::new(table),
             config,
             catalog,
             version: watch::Sender::new(0),
@@ -189,21 +194,10 @@ impl Registrar {
 
             let wanted = table.wanted(|key| touched.contains(key));
             for key in touched {
-                self.catalog
-                    .set_withdrawn(key, !wanted.contains_key(key) && self.has_published(key));
+                self.catalog.set_wanted(key, wanted.get(key).map(|member| member.meta.clone()));
             }
         }
         (result, touched)
-    }
-
-    /// Returns whether the catalog has a member from this agent. Another agent may have published
-    /// the same address.
-    fn has_published(&self, (group, member): &MemberKey) -> bool {
-        let catalog = self.catalog.read();
-        let node = catalog.member(group, member).ok().flatten().and_then(|it| it.node.as_deref());
-        node.is_some_and(|node| {
-            node.name == self.config.node_name && node.address == self.config.advertise.get()
-        })
     }
 
     fn lock(&self) -> MutexGuard<'_, RegistrationTable> {

@@ -413,11 +413,17 @@ fn an_agent_serves_from_a_read_only_file_system() {
 
 #[test]
 fn an_agent_stops_listing_its_own_failed_service_during_an_outage() {
-    let (mut nodes, agent) = node_and_agent(&[]);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let flags = ["--registrations", file.to_str().unwrap()];
+    let (mut nodes, mut agent) = node_and_agent(&flags);
     let check = json!({ "Check": { "TTL": "1h", "Status": "passing" } });
     agent.put("service/register", &web("a", 80, check));
     agent.put("service/register", &web("b", 81, json!({})));
-    agent.wait_members("web", &["a", "b"]);
+    until("the copy is saved", || {
+        let saved = fs::read_to_string(file.with_added_extension("catalog"));
+        saved.is_ok_and(|saved| saved.contains(":80\"") && saved.contains(":81\""))
+    });
     nodes.kill(0);
     agent.wait_current(false);
 
@@ -426,5 +432,9 @@ fn an_agent_stops_listing_its_own_failed_service_during_an_outage() {
         agent.put(&format!("check/{report}/service:a"), &Value::Null);
         assert_eq!(agent.members("web").unwrap(), listed);
         assert!(index(&agent.get("/v1/health/service/web")) > before);
+
+        drop(agent);
+        agent = Agent::start(&[nodes.http_port(0)], &flags);
+        agent.wait_members("web", listed);
     }
 }
