@@ -120,7 +120,7 @@ async fn create(request: HttpRequest) -> HandlerResult {
         // keep-alive reports.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
             let renewal = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-            renew_one(&request, renewal, options, |kept| {
+            renew_one(&request, renewal, options, retry, |kept| {
                 json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms))
             })
             .await
@@ -237,15 +237,21 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
     let leases = vec![request.path_param(&LEASE)?];
     let seen = parse_list("seen", &seen, str::parse)?;
 
-    renew_one(&request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
-        // The error has no outcome, because the keep-alive itself was applied.
-        if let Some(token) = required
-            && (kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
-        {
-            return request.rejection_response(&Rejection::TokenStale { current: None }, None);
-        }
-        json(200, lease::kept_alive(kept))
-    })
+    renew_one(
+        &request,
+        KeepAlive { leases, tokens, seen, by: None },
+        options,
+        Retry::Safe,
+        |kept| {
+            // The error has no outcome, because the keep-alive itself was applied.
+            if let Some(token) = required
+                && (kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
+            {
+                return request.rejection_response(&Rejection::TokenStale { current: None }, None);
+            }
+            json(200, lease::kept_alive(kept))
+        },
+    )
     .await
 }
 
@@ -329,11 +335,12 @@ async fn renew_one(
     request: &HttpRequest,
     renewal: KeepAlive,
     options: WriteOptions,
+    retry: Retry,
     respond: impl FnOnce(&KeepAliveReply) -> Response<Body>,
 ) -> HandlerResult {
     let result =
         request.service().keep_alive(request.caller(), request.mode, renewal, options).await?;
-    Ok(request.command_response_with(result, Retry::Safe, |results, _| match results.first() {
+    Ok(request.command_response_with(result, retry, |results, _| match results.first() {
         Some(Ok(kept)) => respond(kept),
         Some(Err(rejection)) => {
             request.rejection_response(rejection, Some(FailureOutcome::NotApplied))
