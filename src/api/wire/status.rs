@@ -419,7 +419,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             503,
             Some(504),
-            "This server cannot reach a majority of the cluster.",
+            "This server cannot reach a quorum of the cluster.",
         ),
         row(
             Starting,

@@ -466,12 +466,13 @@ impl GossipRegistry {
             .into_iter()
             .map(|operation| (operation.incarnation, operation.number))
             .collect();
-        // The retry of a delete finds it done, by an operation that may have only this one copy.
-        if outcomes.contains(&Outcome::Ended(DeleteOutcome::Before)) {
+        // The retry of a delete finds nothing, although the delete may have only this one copy.
+        // For a deletion by prefix, that is an empty batch.
+        if outcomes.is_empty() || outcomes.iter().any(has_found_nothing) {
             wanted.merge(self.runtime.read_core().version());
         }
 
-        // Rejected commands leave nothing for peers to confirm.
+        // Other rejected commands leave nothing for peers to confirm.
         if wanted.is_empty() {
             return Ok(Some((1, options.acks)));
         }
@@ -595,6 +596,13 @@ impl GossipRegistry {
         let give_up_at = respond_by(deadline.min(Instant::now() + LEASE_TIMEOUT));
         wait_until(&self.runtime.registry_changed, give_up_at, are_all_decided).await;
     }
+}
+
+fn has_found_nothing(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::Ended(DeleteOutcome::Before) | Outcome::Rejected(Rejection::NotFound)
+    )
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.

@@ -68,7 +68,8 @@ impl Service {
             .into_iter()
             .map(|entry| (delete_command(&entry), entry.lease.is_some()))
             .unzip();
-        if request.dry_run || actions.is_empty() {
+        // With `w`, even an empty batch waits until an earlier attempt has enough copies.
+        if request.dry_run || (actions.is_empty() && options.acks <= 1) {
             return Ok(Ok(Reply { value: count_entries(leased, next), revision, provenance }));
         }
 

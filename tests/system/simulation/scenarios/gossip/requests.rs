@@ -74,7 +74,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         // Three acknowledgements mean that three nodes have the whole batch.
         assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
 
-        let rejected = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
+        let rejected = batch(&cluster, 1, vec![register("y", "other")], 3).await;
         assert_eq!(
             rejected.provenance.acks,
             Some((1, 3)),
@@ -98,11 +98,13 @@ fn a8_a_write_with_too_few_acks_has_an_unknown_outcome() {
         // A retry finds its write done, and must not take that for success.
         let registry = &cluster.nodes[&1].gossip.registry;
         let unknown = Some(CommandFailure::Unknown(FailureReason::NoQuorum));
-        for write in [register("x", "o"), join("m", None), unregister("old", Some(token))] {
+        let deletes = [unregister("old", Some(token)), unregister("x", None)];
+        for write in [register("x", "o"), join("m", None)].into_iter().chain(deletes) {
             let call = || CommandOptions { acks: 3, ..CommandOptions::new(soon()) };
             assert_eq!(registry.execute(write.clone(), &call()).await.err(), unknown);
             assert_eq!(registry.execute(write.clone(), &call()).await.err(), unknown);
             assert_eq!(registry.batch(vec![write.clone()], &call()).await.err(), unknown);
+            assert_eq!(registry.batch(Vec::new(), &call()).await.err(), unknown);
             assert_eq!(cluster.execute(1, write, 2).await.provenance.acks, Some((2, 2)));
         }
     });
