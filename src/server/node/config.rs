@@ -16,7 +16,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -377,6 +377,11 @@ impl TryFrom<ServeArgs> for Config {
 
         let advertise_http = args.advertise_http.map(|url| url.trim_end_matches('/').to_owned());
 
+        let cluster_id_file = args
+            .cluster_id_file
+            .map(|file| check_cluster_id_file(&file, &args.data))
+            .transpose()?;
+
         // A deployment manifest sets the variable to an empty string until the id is known.
         let cluster_id = args.cluster_id.filter(|id| !id.is_empty());
 
@@ -401,7 +406,7 @@ impl TryFrom<ServeArgs> for Config {
             min_voters: args.min_voters,
             advertise_peer: args.advertise_peer,
             cluster_id,
-            cluster_id_file: args.cluster_id_file,
+            cluster_id_file,
             counts_from_one: args.count_from_one,
             replaces: args.replace,
             is_learner: args.learner,
@@ -427,6 +432,17 @@ impl TryFrom<ServeArgs> for Config {
             thresholds: None,
             watch_history: usize::MAX,
         })
+    }
+}
+
+/// Returns the absolute path of `--cluster-id-file`, unless it would be lost along with the data.
+fn check_cluster_id_file(file: &Path, data: &Path) -> Result<PathBuf, ConfigError> {
+    match (absolute(file), absolute(data)) {
+        (Ok(file), Ok(data)) if !file.starts_with(&data) => Ok(file),
+        _ => Err(ConfigError(
+            "--cluster-id-file has to survive the loss of the data: name a file outside --data"
+                .to_owned(),
+        )),
     }
 }
 

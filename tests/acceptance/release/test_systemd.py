@@ -292,7 +292,7 @@ class Package(unittest.TestCase):
         printed = self.db1.shell(set_aside + restore.replace("--from /var/lib/quorate-old", f"{source} --wait 0s"))
         cluster = re.search(r"of the new cluster (\w+)", printed)[1]
         for machine in self.machines:
-            machine.shell(f"sed -i /^QUORATE_CLUSTER_ID=/d {SERVER_SETTINGS}; systemctl start quorate")
+            machine.shell(f"echo QUORATE_CLUSTER_ID={cluster} >> {SERVER_SETTINGS}; systemctl start quorate")
             machine.shell("rm -r /var/lib/quorate-old")
         status = json.loads(self.db3.quorate("cluster --json"))
         self.assertEqual((status["cluster"], len(status["nodes"])), (cluster, 3))

@@ -184,9 +184,12 @@ fn the_cluster_command_does_not_wait_for_endpoints_that_are_down() {
 
 #[test]
 fn t4_servers_that_have_recorded_their_cluster_never_bootstrap_another_one() {
+    let inside = quorate(&["serve", "--data", "data", "--cluster-id-file", "./data/id"]);
+    assert!(stderr(&inside).contains("name a file outside --data"), "{}", stderr(&inside));
+
     for servers in [1, 3] {
         let dir = temporary();
-        let file = |id: &str| dir.path().join(id).display().to_string();
+        let file = |id: &str| dir.path().join("new").join(id).display().to_string();
         let mut nodes = Nodes::start(servers, &["--cluster-id-file", &file("{id}")]);
         let lost = cluster_id(&nodes);
         assert_eq!(fs::read_to_string(file("1")).unwrap().trim(), lost);
