@@ -145,6 +145,7 @@ fn a_setting_is_used_or_rejected_but_never_ignored() {
         ("QUORATE_SEED=a,b,c quorate serve --exit-with-stdin --data /dev/null", "QUORATE_SEEDS"),
         ("quorate_seeds=a,b,c quorate serve --exit-with-stdin --data /dev/null", "QUORATE_SEEDS"),
         ("QUORATE_DATA_DIR=a quorate serve --exit-with-stdin --data /dev/null", "QUORATE_DATA?"),
+        ("QUORATE_DATADIR=a quorate serve --exit-with-stdin --data /dev/null", "QUORATE_DATA?"),
         ("QUORATE_ADVERTISE=a quorate agent --dns off --consul off", "QUORATE_AGENT_ADVERTISE"),
         ("QUORATE_CREDENTAIL=s3cret quorate names $AT", "QUORATE_CREDENTIAL?"),
         ("QUORATE_DATA='\"/volume\"' quorate serve --exit-with-stdin --data /dev/null", "quotes"),

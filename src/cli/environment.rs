@@ -138,6 +138,10 @@ fn resembles(name: &str, setting: &str) -> bool {
         return true;
     }
 
+    if name.strip_prefix(setting).is_some_and(|rest| ["DIR", "FILE", "PATH"].contains(&rest)) {
+        return true;
+    }
+
     let mut words = [name, setting].map(|name| Vec::from_iter(name.split('_').skip(1)));
     words.sort_by_key(Vec::len);
     let [shorter, longer] = words;

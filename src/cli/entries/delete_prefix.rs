@@ -39,6 +39,9 @@ fn parse_prefix(text: &str) -> Result<String, &'static str> {
         return Err("an empty prefix would delete everything; check for an unset variable, and \
                     name each prefix");
     }
+    if text.ends_with('*') {
+        return Err("a prefix is not a pattern, so remove the star");
+    }
     Ok(text.to_owned())
 }
 
