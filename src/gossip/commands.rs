@@ -61,6 +61,27 @@ struct CurrentHolder {
     replaced_grants: Vec<OpId>,
 }
 
+/// The relation of a new grant to the grants that its key has already.
+struct Succession {
+    /// The grants that it replaces.
+    takes: Vec<OpId>,
+    hides: Option<HiddenOwner>,
+    lineage: Option<Lineage>,
+}
+
+impl Succession {
+    fn of(
+        slot: Option<&GrantSlot>,
+        visibility: &Visibility,
+        holder: &Holder,
+        takes: Vec<OpId>,
+    ) -> Self {
+        let hides = slot.and_then(|slot| hidden_owner(slot, visibility, holder, &takes));
+        let lineage = slot.and_then(|slot| lineage(slot, &takes, visibility.policy));
+        Self { takes, hides, lineage }
+    }
+}
+
 /// The executor of client commands, for the duration of one call.
 pub struct CommandHandler<'a> {
     /// The handler for leases, through which commands also reach the replica and the current time.
@@ -240,24 +261,25 @@ impl CommandHandler<'_> {
         self.check_lease(lease)?;
 
         let holder = Holder::Owner(name.clone(), owner.clone());
-        let current = self.current_holder(&holder, lease, condition);
+        let grants = &self.leases.replica.map.grants;
+        let slot = grants.slot(&holder);
+        let current = slot.and_then(|slot| self.current_holder(slot, &holder, lease, condition));
         check_condition(condition, current.as_ref())?;
 
-        // A takeover removes every grant of the name that this node knows, including hidden ones.
-        if *condition == Condition::Takeover {
-            let takes = self.all_grants(&holder);
-            return Ok(self.create_grant(holder, lease, meta, takes));
-        }
-
-        let Some(current) = current else {
-            let takes = Vec::new();
-            return Ok(self.create_grant(holder, lease, meta, takes));
-        };
-        match current.own_grant {
+        let takes = match current {
+            // A takeover removes every grant of the name that this node knows, even a hidden one.
+            _ if *condition == Condition::Takeover => {
+                slot.into_iter().flat_map(GrantSlot::all).map(|held| held.grant.id).collect()
+            }
             // A retry after an unknown outcome must get the same fencing token again.
-            Some(own_grant) => Ok(self.confirm_grant(&holder, own_grant, meta)),
-            None => Ok(self.create_grant(holder, lease, meta, current.replaced_grants)),
-        }
+            Some(CurrentHolder { own_grant: Some(own_grant), .. }) => {
+                return Ok(self.confirm_grant(&holder, own_grant, meta));
+            }
+            Some(current) => current.replaced_grants,
+            None => Vec::new(),
+        };
+        let succession = Succession::of(slot, &grants.visibility, &holder, takes);
+        Ok(self.create_grant(holder, lease, meta, succession))
     }
 
     /// Adds a member to a group, or confirms a membership that the client already has.
@@ -270,8 +292,10 @@ impl CommandHandler<'_> {
         self.check_lease(lease)?;
 
         // A join without a lease would make a leased membership outlive its process.
-        let siblings =
-            self.visible_entry_for(&holder).map(|shown| shown.siblings).unwrap_or_default();
+        let grants = &self.leases.replica.map.grants;
+        let slot = grants.slot(&holder);
+        let shown = slot.and_then(|slot| ShownEntry::of(slot, &grants.visibility));
+        let siblings = shown.map(|shown| shown.siblings).unwrap_or_default();
         if lease.is_none()
             && let Some(leased) = siblings.iter().find(|held| held.grant.lease.is_some())
         {
@@ -285,7 +309,8 @@ impl CommandHandler<'_> {
 
         // Joining again with another lease moves the membership to that lease.
         let takes = siblings.iter().map(|held| held.grant.id).collect();
-        Ok(self.create_grant(holder, lease, meta, takes))
+        let succession = Succession::of(slot, &grants.visibility, &holder, takes);
+        Ok(self.create_grant(holder, lease, meta, succession))
     }
 
     /// Rejects a lease that is not live.
@@ -299,12 +324,12 @@ impl CommandHandler<'_> {
     /// Compares a registration with the name's visible entry. Returns `None` if the name is free.
     fn current_holder(
         &self,
+        slot: &GrantSlot,
         holder: &Holder,
         lease: Option<&LeaseId>,
         condition: &Condition,
     ) -> Option<CurrentHolder> {
         let grants = &self.leases.replica.map.grants;
-        let slot = grants.slot(holder)?;
         let shown = ShownEntry::of(slot, &grants.visibility)?;
 
         let token = match condition {
@@ -360,14 +385,10 @@ impl CommandHandler<'_> {
         holder: Holder,
         lease: Option<&LeaseId>,
         meta: &Meta,
-        takes: Vec<OpId>,
+        Succession { takes, hides, lineage }: Succession,
     ) -> Executed {
         let replica = &mut *self.leases.replica;
         let now = self.leases.now;
-        let visibility = &replica.map.grants.visibility;
-        let slot = replica.map.grants.slot(&holder);
-        let hides = slot.and_then(|slot| hidden_owner(slot, visibility, &holder, &takes));
-        let lineage = slot.and_then(|slot| lineage(slot, &takes, visibility.policy));
 
         let stamp = replica.next_stamp(now);
         let grant = Grant {
@@ -468,12 +489,6 @@ impl CommandHandler<'_> {
     fn visible_entry_for(&self, holder: &Holder) -> Option<ShownEntry<'_>> {
         let grants = &self.leases.replica.map.grants;
         ShownEntry::of(grants.slot(holder)?, &grants.visibility)
-    }
-
-    /// Returns all grants of the holder's key, including inactive ones and those of other holders.
-    fn all_grants(&self, holder: &Holder) -> Vec<OpId> {
-        let slot = self.leases.replica.map.grants.slot(holder);
-        slot.into_iter().flat_map(|slot| slot.all()).map(|held| held.grant.id).collect()
     }
 }
 
