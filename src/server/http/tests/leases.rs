@@ -113,10 +113,10 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((response.status, response.code().as_str()), (410, "lease_expired"));
 
-    // The keep-alive's outcome is unknown. The creation is over, so a retry is harmless.
+    // The keep-alive's outcome is unknown. The advice is that for any creation with a chosen id.
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(true)));
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(false)));
 }
 
 #[tokio::test]
