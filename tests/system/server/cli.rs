@@ -217,7 +217,7 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     let error = printed.strip_prefix("mode: cp (the server's default)\n").unwrap();
     let lines = error.lines().collect::<Vec<_>>();
     assert!(lines[0].starts_with(&format!("quorate: no response: {alive}: ")), "{printed}");
-    assert!(lines[0].contains("majority") || lines[0].contains("leader"), "{printed}");
+    assert!(lines[0].contains("quorum") || lines[0].contains("leader"), "{printed}");
     assert!(lines[0].contains("--consistency stale"), "{printed}");
     // The lookup begins at the server that has named the mode.
     for (line, dead) in lines[1..].iter().zip([&three, &two]) {
