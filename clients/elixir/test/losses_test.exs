@@ -91,7 +91,7 @@ defmodule LossesTest do
 
     {:ok, cp} = until(fn -> with {:error, _} <- start.(right, CP), do: nil end)
     assert {:error, {:quorate, :unavailable, why}} = start.(left, CP)
-    assert why =~ "majority"
+    assert why =~ "quorum"
 
     {:ok, one} = start.(left, AP)
     {:ok, two} = start.(right, AP)
