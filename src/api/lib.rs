@@ -93,6 +93,10 @@ pub use crate::wire::cluster_status::{
 pub use crate::wire::command::{
     ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody,
 };
+pub use crate::wire::credential::{
+    AddTokensBody, ChangedTokenBody, CredentialChangeBody, CredentialsBody, ListedCredentialBody,
+    ListedTokenBody, NewTokenBody, Permissions,
+};
 pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;

@@ -66,6 +66,7 @@ pub(super) fn check(program: fn() -> Command) -> Result<(), String> {
             // likely a typo for `QUORATE_CREDENTIALS`, without which the server admits everybody.
             if name.starts_with("QUORATE_CREDENTIAL")
                 && env::var_os("QUORATE_CREDENTIALS").is_none()
+                && env::var_os("QUORATE_INITIAL_CREDENTIALS").is_none()
             {
                 return Err(format!("{unknown}: {advice}"));
             }

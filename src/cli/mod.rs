@@ -132,7 +132,7 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Creates the first server of a new cluster from a backup, offline
     Restore(backup::RestoreArgs),
-    /// Creates access tokens
+    /// Creates, lists and revokes access tokens
     #[command(subcommand)]
     Credential(credential::CredentialCommand),
     /// Prints completions for your shell
@@ -298,7 +298,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         // These two pass on the exit code of their child, which need not be an `Exit`.
         Command::Lock(args) => return lock::run(args),
         Command::Run(args) => return run::run(args),
-        Command::Credential(command) => Ok(credential::run(command)),
+        Command::Credential(command) => credential::run(command),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => backup::run_restore(args),
         #[cfg(feature = "referee")]

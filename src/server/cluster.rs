@@ -13,13 +13,14 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage,
-    RelayedBody, Role, SelfCheckBody, quorum_of,
+    ClusterStatus, ConflictRecord, CredentialChangeBody, CredentialsBody, FailureReason, Faults,
+    Mode, NodeId, RecordId, RegistryUsage, RelayedBody, Role, SelfCheckBody, quorum_of,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::credentials::{CredentialChange, CredentialRejection};
 use crate::registry::{CommandFailure, CommandOptions};
 
 /// The operations of a node that do not belong to either registry.
@@ -67,6 +68,18 @@ pub trait Cluster: Send + Sync + 'static {
         change: MembershipChange,
         options: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>;
+
+    /// Changes the cluster's credentials, if this node leads, and waits for the servers to confirm
+    /// that. `is_allowed` is asked once all earlier changes are in effect.
+    async fn change_credentials(
+        &self,
+        change: CredentialChange,
+        is_allowed: Box<dyn FnOnce() -> bool + Send>,
+        deadline: Instant,
+    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>;
+
+    /// Returns the cluster's credentials, with every change that completed before this call.
+    async fn list_credentials(&self, deadline: Instant) -> Result<CredentialsBody, FailureReason>;
 
     /// Returns the usage of a registry, computed from this node's local copy.
     async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason>;

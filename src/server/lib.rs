@@ -31,6 +31,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod cluster;
+mod credentials;
 mod delivery;
 mod env;
 mod feed;
@@ -52,6 +53,9 @@ mod trust;
 #[cfg(any(test, feature = "injected-bugs"))]
 mod tests;
 
+pub use crate::credentials::{
+    CredentialsFile, Rights, TokenHash, check_not_token, create_credential, generate_token,
+};
 pub use crate::env::Env;
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
@@ -66,7 +70,7 @@ pub use crate::node::restore::{Restored, Source, VerifiedBackup, restore, verify
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHeader};
 pub use crate::raft::table::FIRST_REVISION_MAX;
-pub use crate::service::{AUDIT_WRITES, Rights, create_credential};
+pub use crate::service::AUDIT_WRITES;
 
 /// Reads which node a data directory belongs to, without starting that node.
 pub mod identity {

@@ -32,6 +32,11 @@ impl<T> Trusted<T> {
         self.replaced.notify_waiters();
     }
 
+    /// Waits until the value is no longer `seen`.
+    pub async fn replaced(&self, seen: &T) {
+        self.withdrawn(|current| std::ptr::eq(current, seen)).await;
+    }
+
     /// Waits until `accepts` returns false for the current value.
     pub async fn withdrawn(&self, accepts: impl Fn(&T) -> bool) {
         loop {

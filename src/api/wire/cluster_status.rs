@@ -252,9 +252,9 @@ pub struct ServerSettings {
     /// The server's `--mode`: `cp` or `ap`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub default_mode: Mode,
-    /// A digest of the server's access tokens and their permissions, or null without
-    /// `--credentials`. Its key is a secret of the member with the lowest id, so it cannot be used
-    /// to test a guessed access token, and it changes when that member is removed.
+    /// A digest of the access tokens that only the server's own files have, or null if the server
+    /// requires no token. Its key is a secret of the member with the lowest id, so it cannot be
+    /// used to test a guessed access token, and it changes when that member is removed.
     pub credentials: Option<String>,
     /// True if the server requires access tokens, but other machines can join through its peer port
     /// without authentication. Absent otherwise.

@@ -13,7 +13,7 @@
 //! Each of the other modules covers one part of the API:
 //!
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
-//!   [`faults`], [`usage`]: their JSON bodies
+//!   [`credential`], [`faults`], [`usage`]: their JSON bodies
 //! - [`changed`]: the change check
 //! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
@@ -35,6 +35,7 @@ pub mod changed;
 pub mod cluster;
 pub mod cluster_status;
 pub mod command;
+pub mod credential;
 pub mod deletion;
 pub mod discovery;
 pub mod error;

@@ -67,6 +67,8 @@ pub enum Code {
     CannotLead,
     /// Another change to the cluster is in progress.
     ChangeUnderWay,
+    /// A change of the credentials would break one of their rules or limits.
+    CredentialRejected,
     /// The history no longer goes back to the requested revision.
     RevisionCompacted,
     /// `ap`: the server is not sure that it knows all live entries.
@@ -311,6 +313,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             409,
             None,
             "Another change to the cluster is in progress.",
+        ),
+        row(
+            CredentialRejected,
+            "credential_rejected",
+            Rejection,
+            409,
+            None,
+            "The cluster's credentials cannot be changed in this way.",
         ),
         row(
             RevisionCompacted,
@@ -561,6 +571,7 @@ pub(super) fn code_rejection(
         | Code::QuorumAtRisk
         | Code::CannotLead
         | Code::ChangeUnderWay
+        | Code::CredentialRejected
         | Code::RevisionCompacted
         | Code::Unsure
         | Code::Full

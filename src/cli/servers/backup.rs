@@ -28,6 +28,7 @@ use quorate_server::{
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError};
 use crate::cli::os_signals::stop_signal;
+use crate::cli::output::plural;
 
 /// The shortest default wait of a restore. It covers the usual TTLs, also of leases that began
 /// after the backup.
@@ -322,6 +323,15 @@ fn print_result(restored: &Restored, data: &Path, is_from_survivor: bool) {
         restored.cluster,
         restored.revision,
     );
+    match restored.access_tokens {
+        0 => {
+            println!("the source has no access tokens; to require some, pass --initial-credentials")
+        }
+        count => println!(
+            "the source has {}, including any that you have revoked since: revoke those again",
+            plural(count as u64, "access token")
+        ),
+    }
     if is_from_survivor {
         eprintln!(
             "warning: ap starts empty, and cp writes that this survivor had not received are lost. \

@@ -99,7 +99,7 @@ struct StatusArgs {
 }
 
 /// Raises the default timeout, because a change can take a dozen round trips between regions.
-fn with_time_for_a_change(timeout: clap::Arg) -> clap::Arg {
+pub(super) fn with_time_for_a_change(timeout: clap::Arg) -> clap::Arg {
     timeout.default_value("15000")
 }
 
@@ -196,7 +196,7 @@ fn run_change<T: ChangeResult>(
 }
 
 /// Prints why a change failed, and returns the exit code.
-fn report_failure(error: &Error, format: Format) -> Exit {
+pub(super) fn report_failure(error: &Error, format: Format) -> Exit {
     let Error::NotApplied(causes) = error else {
         return connect::report(error);
     };

@@ -1,79 +1,398 @@
-//! `quorate credential`: creates access tokens.
+//! `quorate credential`: creates, lists, changes, revokes and imports the cluster's credentials.
 //!
-//! A *credential* is a named set of permissions with its access token. The command contacts no
-//! server: the operator adds the printed line to the servers' `--credentials` file.
+//! A *credential* is a named set of permissions, with any number of access tokens. A token is made
+//! here, and only its hash is sent, so that it is known even if the response gets lost.
 
-use clap::Subcommand;
-use quorate_api::{CredentialName, Name};
-use quorate_server::{Rights, create_credential};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use jiff::{Span, SpanRelativeTo};
+use quorate_api::{
+    AddTokensBody, Code, CredentialChangeBody, CredentialName, CredentialsBody, Name, NewTokenBody,
+    Permissions,
+};
+use quorate_client::{Call, Cause, Client, Error};
+use quorate_server::{
+    CredentialsFile, Rights, TokenHash, check_not_token, create_credential, generate_token,
+};
+use serde::Serialize;
 use serde_json::json;
 
+use super::cluster::{report_failure, with_time_for_a_change};
 use crate::cli::Exit;
-use crate::cli::connect::prefix;
+use crate::cli::connect::{self, Connect, UsageError, prefix};
+use crate::cli::output::{Format, plural, print_json, table};
+
+/// The number of access tokens in one request of an import.
+const IMPORT_CHUNK_LEN: usize = 500;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CredentialCommand {
-    /// Creates an access token, and its line for the servers' --credentials file
+    /// Creates an access token that all servers accept, and prints it
     ///
-    /// Prints two lines: the access token, which is not stored anywhere, and the line for the file,
-    /// which contains only the token's hash.
-    New {
+    /// A new name gets the given permissions. For an existing name, leave them out. A cluster
+    /// requires access tokens from its first credential on, which must be an admin.
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
+    Create {
         /// The name of the credential; a lease belongs to the credential that created it
         name: CredentialName,
-        /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
-        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
-        read: Vec<String>,
-        /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
-        /// all)
-        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
-        write: Vec<String>,
-        /// Allow reading exactly this name and group, such as one service (repeat for more)
-        #[arg(long, value_name = "NAME")]
-        read_exact: Vec<Name>,
-        /// Allow reading and writing exactly this name and group, such as one service (repeat for
-        /// more)
-        #[arg(long, value_name = "NAME")]
-        write_exact: Vec<Name>,
-        /// Allow reading only the groups with this prefix, as an agent does (repeat for more; ''
-        /// matches all)
-        #[arg(long, value_name = "PREFIX", value_parser = prefix)]
-        read_groups: Vec<String>,
-        /// Allow everything, including cluster changes, fault injection and access to all leases
-        #[arg(long)]
-        admin: bool,
+        #[command(flatten)]
+        permissions: PermissionArgs,
+        /// Let the access token expire after this time, such as 12h or 90d
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        ttl: Option<Duration>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Lists the credentials, with the id, the expiry and the last use of each access token
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
+    List {
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Replaces all permissions of a credential
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
+    #[command(mut_group("PermissionArgs", |group| group.required(true)))]
+    Update {
+        /// The name of the credential
+        name: CredentialName,
+        #[command(flatten)]
+        permissions: PermissionArgs,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Revokes one access token, or a credential with all its tokens. The exit code is 1 if a
+    /// server has not confirmed that
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
+    Revoke {
+        /// The name of the credential
+        name: CredentialName,
+        /// The id of the access token, from `quorate credential list` [default: all its tokens]
+        id: Option<String>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Adds the access tokens of a --credentials file to the cluster. Revoked ones stay revoked
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
+    Import {
+        /// The file, with one JSON object per line
+        file: PathBuf,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Makes an access token for a server's own file, without contacting the cluster
+    ///
+    /// Prints two lines: the access token, and its line for --initial-credentials or --credentials,
+    /// which contains only the token's hash.
+    New {
+        /// The name of the credential
+        name: CredentialName,
+        #[command(flatten)]
+        permissions: PermissionArgs,
         /// Print one JSON object instead
         #[arg(long)]
         json: bool,
     },
 }
 
-pub(crate) fn run(command: CredentialCommand) -> Exit {
-    let CredentialCommand::New {
-        name,
-        read,
-        write,
-        read_exact,
-        write_exact,
-        read_groups,
-        admin,
-        json,
-    } = command;
-    let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
-    if rights == Rights::none(rights.name.clone()) {
+#[derive(Args, Debug)]
+pub(crate) struct PermissionArgs {
+    /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
+    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    read: Vec<String>,
+    /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
+    /// all)
+    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    write: Vec<String>,
+    /// Allow reading exactly this name and group, such as one service (repeat for more)
+    #[arg(long, value_name = "NAME")]
+    read_exact: Vec<Name>,
+    /// Allow reading and writing exactly this name and group, such as one service (repeat for more)
+    #[arg(long, value_name = "NAME")]
+    write_exact: Vec<Name>,
+    /// Allow reading only the groups with this prefix, as an agent does (repeat for more; ''
+    /// matches all)
+    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    read_groups: Vec<String>,
+    /// Allow reading all names, groups and leases, and the usage, as on-call staff need to
+    #[arg(long)]
+    inspect: bool,
+    /// Allow taking a backup, which has all cp data
+    #[arg(long)]
+    backup: bool,
+    /// Allow everything, including cluster changes, fault injection and access to all leases
+    #[arg(long)]
+    admin: bool,
+}
+
+impl From<PermissionArgs> for Permissions {
+    fn from(args: PermissionArgs) -> Self {
+        let PermissionArgs {
+            read,
+            write,
+            read_exact,
+            write_exact,
+            read_groups,
+            inspect,
+            backup,
+            admin,
+        } = args;
+        Self { read, write, read_exact, write_exact, read_groups, inspect, backup, admin }
+    }
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
+    let span =
+        text.parse::<Span>().and_then(|it| it.to_duration(SpanRelativeTo::days_are_24_hours()));
+    match span.map(Duration::try_from) {
+        Ok(Ok(lifetime)) if lifetime >= Duration::from_secs(1) => Ok(lifetime),
+        Ok(_) | Err(_) => Err("expected a time from 1s up, such as 30m, 12h or 90d"),
+    }
+}
+
+pub(crate) fn run(command: CredentialCommand) -> anyhow::Result<Exit> {
+    match command {
+        CredentialCommand::Create { name, permissions, ttl, connect } => {
+            send(&connect, &[name.as_str()], async |client| {
+                create(&client, &name, permissions.into(), ttl, connect.format()).await
+            })
+        }
+        CredentialCommand::List { connect } => send(&connect, &[], async |client| {
+            print_list(&client.call(Call::list_credentials()).await?, connect.format());
+            Ok(Exit::Yes)
+        }),
+        CredentialCommand::Update { name, permissions, connect } => {
+            send(&connect, &[name.as_str()], async |client| {
+                let permissions = permissions.into();
+                let change = client.call(Call::update_credential(&name, &permissions)).await?;
+                let text = format!("{name} now has: {}", describe(&permissions));
+                Ok(print_change(&change, &text, connect.format()))
+            })
+        }
+        CredentialCommand::Revoke { name, id, connect } => {
+            send(&connect, &[name.as_str(), id.as_deref().unwrap_or("")], async |client| {
+                let change = client.call(Call::revoke_credential(&name, id.as_deref())).await?;
+                let tokens = plural(change.tokens.len() as u64, "access token");
+                let text = match &id {
+                    Some(id) => format!("the access token {id} of {name} is revoked"),
+                    None => format!("{name} is revoked, with {tokens}"),
+                };
+                Ok(print_change(&change, &text, connect.format()))
+            })
+        }
+        CredentialCommand::Import { file, connect } => {
+            let invalid = |error| UsageError(format!("{}: {error}", file.display()));
+            match connect::read(&file)
+                .and_then(|text| CredentialsFile::parse(&text).map_err(invalid))
+            {
+                Ok(parsed) => send(&connect, &[], async |client| {
+                    import(&client, parsed, connect.format()).await
+                }),
+                Err(error) => Ok(error.report()),
+            }
+        }
+        CredentialCommand::New { name, permissions, json } => {
+            Ok(print_line(&Rights::new(name, permissions.into()), json))
+        }
+    }
+}
+
+/// Connects to the cluster, runs a request, and reports its failure. `names` will be quoted in
+/// logs and messages.
+fn send(
+    connect: &Connect,
+    names: &[&str],
+    request: impl AsyncFnOnce(Client) -> Result<Exit, Error>,
+) -> anyhow::Result<Exit> {
+    let checked = names.iter().try_for_each(|name| check_not_token(name));
+    let client = checked.map_err(UsageError::from).and_then(|()| connect.client());
+    connect::run(client.map(|client| async move {
+        Ok(request(client).await.unwrap_or_else(|error| {
+            let exit = report_failure(&error, connect.format());
+            if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) {
+                eprintln!("quorate: upgrade the servers, and run `quorate cluster upgrade`");
+            }
+            exit
+        }))
+    }))
+}
+
+async fn create(
+    client: &Client,
+    name: &CredentialName,
+    permissions: Permissions,
+    ttl: Option<Duration>,
+    format: Format,
+) -> Result<Exit, Error> {
+    let token = generate_token();
+    let hash = TokenHash::of(token.as_bytes());
+    let tokens = vec![NewTokenBody {
+        name: name.clone(),
+        permissions: (permissions != Permissions::default()).then_some(permissions),
+        sha256: Some(hash.to_hex()),
+        ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+    }];
+
+    let mut change = match client.call(Call::add_access_tokens(&AddTokensBody { tokens })).await {
+        Ok(change) => change,
+        // This may be the cluster's only admin, whose token must not get lost.
+        Err(error @ Error::Unknown(_)) => {
+            match format {
+                Format::Text => println!("{token}"),
+                Format::Json => print_body(&json!({ "id": hash.id(), "token": token })),
+            }
+            eprintln!(
+                "This access token is valid if `quorate credential list` shows {}.",
+                hash.id()
+            );
+            return Err(error);
+        }
+        Err(error) => return Err(error),
+    };
+
+    match format {
+        Format::Text => {
+            eprintln!("The access token {} of {name}, which is shown only once:", hash.id());
+            println!("{token}");
+        }
+        Format::Json => {
+            change.tokens.iter_mut().for_each(|created| created.token = Some(token.clone()));
+            print_body(&change);
+        }
+    }
+    warn_about(&change.unconfirmed);
+    Ok(Exit::Yes)
+}
+
+async fn import(client: &Client, file: CredentialsFile, format: Format) -> Result<Exit, Error> {
+    // The cluster's first change must have an admin.
+    let mut tokens = Vec::from_iter(file.tokens);
+    tokens.sort_by_key(|(_, rights)| !rights.admin);
+
+    let mut total = CredentialChangeBody::default();
+    for chunk in tokens.chunks(IMPORT_CHUNK_LEN) {
+        let tokens = Vec::from_iter(chunk.iter().map(|(hash, rights)| NewTokenBody {
+            name: rights.name.clone(),
+            permissions: Some(rights.permissions()),
+            sha256: Some(hash.to_hex()),
+            ttl_ms: None,
+        }));
+        let imported = client.call(Call::add_access_tokens(&AddTokensBody { tokens })).await;
+        if imported.is_err() && !total.tokens.is_empty() {
+            eprintln!(
+                "quorate: {} access tokens were imported; repeat the command for the rest",
+                total.tokens.len()
+            );
+        }
+
+        let change = imported?;
+        total.tokens.extend(change.tokens);
+        total.unconfirmed = change.unconfirmed;
+    }
+
+    let (revoked, valid): (Vec<_>, Vec<_>) = total.tokens.iter().partition(|token| token.revoked);
+    let mut text =
+        format!("the cluster has {} of this file", plural(valid.len() as u64, "access token"));
+    for token in revoked {
+        text.push_str(&format!("\nthe access token {} of {} stays revoked", token.id, token.name));
+    }
+    Ok(print_change(&total, &text, format))
+}
+
+/// Prints a change that a quorum has stored. Returns whether all servers have confirmed it.
+fn print_change(change: &CredentialChangeBody, text: &str, format: Format) -> Exit {
+    match format {
+        Format::Text => println!("{text}"),
+        Format::Json => print_body(change),
+    }
+    warn_about(&change.unconfirmed);
+    if change.unconfirmed.is_empty() { Exit::Yes } else { Exit::No }
+}
+
+fn warn_about(unconfirmed: &[String]) {
+    if !unconfirmed.is_empty() {
+        eprintln!(
+            "warning: not confirmed by {}. A server keeps its earlier credentials until it reaches \
+             the others; `quorate credential list` checks again",
+            unconfirmed.join(", ")
+        );
+    }
+}
+
+fn print_body(body: &impl Serialize) {
+    print_json(&serde_json::to_vec(body).expect("a body is plain data"));
+}
+
+fn print_list(list: &CredentialsBody, format: Format) {
+    if format == Format::Json {
+        return print_body(list);
+    }
+    if list.credentials.is_empty() {
+        return println!("the cluster has no credentials; see `quorate credential create --help`");
+    }
+
+    // Fractions of a second would only make the table wider.
+    let time = |at: Option<&String>| match at {
+        Some(at) => format!("{}Z", at.split(['.', 'Z']).next().unwrap_or(at)),
+        None => "-".to_owned(),
+    };
+    let mut rows = Vec::new();
+    for credential in &list.credentials {
+        let tokens = credential.tokens.iter().map(Some);
+        for token in tokens.chain(credential.tokens.is_empty().then_some(None)) {
+            rows.push(vec![
+                credential.name.clone(),
+                token.map_or("-".to_owned(), |token| token.id.clone()),
+                time(token.map(|token| &token.created_at)),
+                time(token.and_then(|token| token.expires_at.as_ref())),
+                time(token.and_then(|token| token.last_used_at.as_ref())),
+                describe(&credential.permissions),
+            ]);
+        }
+    }
+
+    let head = ["name", "id", "created", "expires", "last used", "permissions"];
+    println!("{}", table(&head, rows.into_iter()));
+    eprintln!(
+        "Uses before {}, when a server started, may be missing.",
+        time(Some(&list.uses_since))
+    );
+    warn_about(&list.unconfirmed);
+}
+
+/// Returns the flags that give these permissions.
+fn describe(permissions: &Permissions) -> String {
+    let Permissions { read, write, read_exact, write_exact, read_groups, inspect, backup, admin } =
+        permissions;
+    let mut flags = Vec::new();
+    for (flag, prefixes) in [("read", read), ("write", write), ("read-groups", read_groups)] {
+        flags.extend(prefixes.iter().map(|prefix| format!("--{flag} {prefix:?}")));
+    }
+    for (flag, names) in [("read-exact", read_exact), ("write-exact", write_exact)] {
+        flags.extend(names.iter().map(|name| format!("--{flag} {:?}", name.as_str())));
+    }
+    for (flag, is_set) in [("--inspect", inspect), ("--backup", backup), ("--admin", admin)] {
+        flags.extend(is_set.then(|| flag.to_owned()));
+    }
+    if flags.is_empty() { "none".to_owned() } else { flags.join(" ") }
+}
+
+/// Prints a new access token, and its line for a file.
+fn print_line(rights: &Rights, json: bool) -> Exit {
+    if rights.permissions() == Permissions::default() {
         eprintln!(
             "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
              --write or --admin"
         );
     }
 
-    let created = create_credential(&rights);
+    let created = create_credential(rights);
     if json {
         println!("{}", json!({ "token": created.token, "line": created.line }));
         return Exit::Yes;
     }
-    eprintln!(
-        "The access token, which is shown only once, and the line for the --credentials file:"
-    );
+    eprintln!("The access token, which is shown only once, and the line for a credentials file:");
     println!("{}\n{}", created.token, created.line);
     Exit::Yes
 }

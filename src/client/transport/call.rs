@@ -15,12 +15,12 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, ChangedBody, ClusterStatus, Code, ConflictsBody, CredentialBody,
-    CredentialName, DecodeError, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply,
-    LeaderBody, LeaseId, MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query,
-    QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
-    SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease,
-    message, write,
+    AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
+    CredentialBody, CredentialChangeBody, CredentialName, CredentialsBody, DecodeError,
+    DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody,
+    MessageBody, Mode, NameSelection, NodeId, Outcome, Permissions, Query, QueryResult, ReadyBody,
+    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
+    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -110,7 +110,7 @@ impl Resend {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     AnyNode,
-    /// The request is a membership change. `removes` is the node that it removes, if any.
+    /// The request changes the members or the credentials. `removes` is a node that it removes.
     Leader {
         removes: Option<NodeId>,
     },
@@ -399,7 +399,7 @@ impl<'a> Call<'a, (), ()> {
         })
     }
 
-    /// Returns the usage by credential and by prefix. Requires an admin. The node scans all its
+    /// Returns the usage by credential and by prefix. Requires `inspect`. The node scans all its
     /// entries, so a large registry needs a long timeout.
     pub fn usage() -> Call<'a, UsageBody, Cause> {
         ask_node(Method::GET, "/v1/usage?".to_owned(), NO_BODY)
@@ -477,6 +477,49 @@ impl<'a> Call<'a, (), ()> {
     pub fn take_snapshot() -> Call<'a, SnapshotBody, CommandError> {
         change(Target::AnyNode, Method::POST, "/v1/cluster/snapshot?".to_owned(), NO_BODY)
     }
+}
+
+/// The cluster's credentials, for admins. A change can be sent to any server, and is never repeated
+/// once it may have been applied.
+impl<'a> Call<'a, (), ()> {
+    /// Lists the credentials, with the last use of each access token.
+    pub fn list_credentials() -> Call<'a, CredentialsBody, Cause> {
+        ask_node(Method::GET, "/v1/credentials?".to_owned(), NO_BODY)
+    }
+
+    /// Creates or imports up to 1,000 access tokens.
+    pub fn add_access_tokens(
+        tokens: &'a AddTokensBody,
+    ) -> Call<'a, CredentialChangeBody, CommandError> {
+        change_credentials(Method::POST, "/v1/credentials?".to_owned(), Some(tokens))
+    }
+
+    /// Replaces the permissions of a credential.
+    pub fn update_credential(
+        name: &CredentialName,
+        permissions: &'a Permissions,
+    ) -> Call<'a, CredentialChangeBody, CommandError> {
+        let path = format!("/v1/credentials/{}?", quote(name.as_str()));
+        change_credentials(Method::PUT, path, Some(permissions))
+    }
+
+    /// Revokes the access token with this id, or else deletes the credential with all its tokens.
+    pub fn revoke_credential(
+        name: &CredentialName,
+        id: Option<&str>,
+    ) -> Call<'a, CredentialChangeBody, CommandError> {
+        let token = id.map(|id| format!("/tokens/{}", quote(id))).unwrap_or_default();
+        let path = format!("/v1/credentials/{}{token}?", quote(name.as_str()));
+        change_credentials(Method::DELETE, path, NO_BODY)
+    }
+}
+
+fn change_credentials<'a>(
+    method: Method,
+    path: String,
+    body: Option<impl Serialize + Send + Sync + 'a>,
+) -> Call<'a, CredentialChangeBody, CommandError> {
+    change(Target::Leader { removes: None }, method, path, body).at_most_once()
 }
 
 /// Builds an idempotent request that is independent of the mode. `path` must end with `?` or `&`.

@@ -1,9 +1,8 @@
 //! Authenticates a request by its header `Authorization: Bearer TOKEN`.
 //!
-//! A server that was started with `--credentials` maps each access token to a [`Principal`]: the
-//! client's identity, with its permissions. A server without credentials treats all clients as the
-//! same anonymous principal. This file only finds the principal, and the service checks what that
-//! principal may do.
+//! A server with credentials maps each access token to a [`Principal`]: the client's identity, with
+//! its permissions. A server without credentials treats all clients as the same anonymous
+//! principal. This file only finds the principal, and the service checks what it may do.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -12,7 +11,7 @@ use axum::http::{HeaderMap, Method, Response};
 use quorate_api::Code;
 
 use super::request_error::RequestError;
-use crate::service::{Principal, Service};
+use crate::service::{Credentials, Principal, Service, TokenError};
 
 const BEARER: &[u8] = b"Bearer ";
 
@@ -24,17 +23,32 @@ pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Princ
         return Ok(principal.clone());
     }
 
-    // A server without credentials ignores the header.
-    if let Some(anybody) = service.anybody() {
-        return Ok(anybody);
+    identify(&service.credentials(), request.headers())
+}
+
+/// Returns the principal of the access token in these headers.
+pub(super) fn identify(
+    credentials: &Credentials,
+    headers: &HeaderMap,
+) -> Result<Principal, AuthError> {
+    if let Some(reason) = credentials.unavailable {
+        return Err(AuthError::Unavailable(reason));
     }
 
-    let token = bearer_token(request.headers())?;
-    service.authenticate(token).ok_or(AuthError::Invalid)
+    // A server without credentials ignores the header.
+    if !credentials.are_required {
+        return Ok(Principal::anybody());
+    }
+
+    match credentials.find(bearer_token(headers)?) {
+        Ok(caller) => Ok(caller.clone()),
+        Err(TokenError::Unknown) => Err(AuthError::Invalid),
+        Err(TokenError::Expired) => Err(AuthError::Expired),
+    }
 }
 
 /// Returns the request's access token. Rejects a repeated header, and any scheme but `Bearer`.
-pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
+fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let value = values.next().ok_or(AuthError::Missing)?;
     if values.next().is_some() {
@@ -55,15 +69,27 @@ pub(super) enum AuthError {
     Missing,
     /// The header is malformed, or its access token is unknown.
     Invalid,
+    Expired,
+    /// The server's credentials are out of date, for this reason.
+    Unavailable(&'static str),
 }
 
 impl AuthError {
-    /// Returns the 401 response, with the challenge that RFC 6750 prescribes.
+    /// Returns the response, which for a 401 has the challenge that RFC 6750 prescribes.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let (challenge, detail) = match self {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
             Self::Invalid => {
                 ("Bearer error=\"invalid_token\"", "this server does not know that access token")
+            }
+            Self::Expired => (
+                "Bearer error=\"invalid_token\"",
+                "that access token has expired; `quorate credential create` makes a new one",
+            ),
+            // The token may be valid, so the client has to try another server.
+            Self::Unavailable(reason) => {
+                return RequestError { code: Code::Starting, detail: (*reason).into() }
+                    .respond(method);
             }
         };
 

@@ -105,7 +105,7 @@ fn usage_route() -> Route {
         .named(
             "cluster",
             "get_usage",
-            "Returns the usage by credential and by top-level prefix. For admins.",
+            "Returns the usage by credential and by top-level prefix. Needs `inspect`.",
         )
         .description(
             "The server reads its whole copy of both registries, which may need a long \

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::{Code, FailureReason, Mode, ReadyBody};
 
-use super::auth::{AuthError, bearer_token};
+use super::auth::identify;
 use super::params::{Kind, Param, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
@@ -74,6 +74,10 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
     // A node that may have formed a second cluster serves neither mode (protocol T11).
     if let Some(reason) = service.suspension() {
         return Err(not_ready(reason));
+    }
+
+    if let Some(reason) = service.credentials().unavailable {
+        return Err(not_ready(reason.to_owned()));
     }
 
     // Without a mode in the request, the checks of both modes apply.
@@ -150,12 +154,8 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
 
 /// Serves `/metrics` on a node whose API has not started yet.
 pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
-    let token = bearer_token(headers);
-    if let Some(meter) = service.meter(token.as_ref().ok().copied()) {
-        return typed_response(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text());
+    match identify(&service.credentials.load(), headers) {
+        Ok(_) => typed_response(200, CONTENT_TYPE, WaitingScrape(service.meter.clone()).text()),
+        Err(error) => error.respond(&Method::GET),
     }
-
-    // The access token is missing or malformed, or else the service does not know it.
-    let error = token.err().unwrap_or(AuthError::Invalid);
-    error.respond(&Method::GET)
 }

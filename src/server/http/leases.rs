@@ -41,7 +41,7 @@ const LEASE: Param = Param::path(
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
 
-const CREDENTIAL: Param =
+pub(super) const CREDENTIAL: Param =
     Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
 
 const HELD_TOKEN: Param = TOKEN.with_description(

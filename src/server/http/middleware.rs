@@ -44,6 +44,7 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use quorate_api::{Code, header};
 
+use super::auth::AuthError;
 use super::endpoint::{Admitted, Endpoint, RequestSource, take_or_reject};
 use super::request_error::RequestError;
 use super::response::{close_after, is_command};
@@ -152,7 +153,9 @@ impl Endpoint {
                 return Ok((Principal::unknown(), Permit::new(&self.context.limits, None)));
             }
             Err(error) => {
-                service.rejected_clients().add(&Principal::unknown().at(address));
+                if !matches!(error, AuthError::Unavailable(_)) {
+                    service.rejected_clients().add(&Principal::unknown().at(address));
+                }
                 return Err(Box::new(error.respond(method)));
             }
         };

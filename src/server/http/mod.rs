@@ -17,7 +17,7 @@
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
 //! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
 //! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]
-//! - Handlers for the node: [`cluster`], [`nodes`], [`relay`], [`health`], [`page`]
+//! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`], [`page`]
 //!
 //! A file with handlers lists its routes in `routes()`, and declares each route above its handler.
 
@@ -27,6 +27,7 @@ mod buffers;
 mod bulk;
 mod cluster;
 mod cluster_id;
+mod credentials;
 mod endpoint;
 mod groups;
 mod health;

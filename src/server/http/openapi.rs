@@ -50,7 +50,7 @@ const INTRODUCTION: &str = "A replicated registry of names and groups in two mod
     and Raft (cp). If you omit the mode from a path under /v1/{mode}, the server uses its default \
     mode. Every response with a status of 400 or above is application/problem+json. Any request \
     may carry the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. A \
-    server that was started with --credentials requires a bearer token.";
+    server with credentials requires a bearer token.";
 
 /// The name of the security scheme.
 const BEARER: &str = "bearer";
@@ -66,6 +66,7 @@ const ADMISSION_PROBLEMS: &[Code] = &[
     Code::UnknownHost,
     Code::WrongCluster,
     Code::Overloaded,
+    Code::Starting,
     Code::Internal,
 ];
 

@@ -31,8 +31,8 @@ use super::middleware::admit_and_count;
 use super::request_error::RequestError;
 use super::route::Route;
 use super::{
-    ApiContext, HttpConfig, batch, cluster, groups, health, leases, messages, names, nodes,
-    openapi, origins, page, relay, watch,
+    ApiContext, HttpConfig, batch, cluster, credentials, groups, health, leases, messages, names,
+    nodes, openapi, origins, page, relay, watch,
 };
 use crate::limits::{OpenConnections, Resource};
 use crate::service::Principal;
@@ -68,7 +68,13 @@ fn mode_routes() -> Vec<Route> {
 
 /// Returns the routes of the node as a whole.
 fn node_routes() -> Vec<Route> {
-    let resources = [cluster::routes(), nodes::routes(), relay::routes(), health::routes()];
+    let resources = [
+        cluster::routes(),
+        nodes::routes(),
+        credentials::routes(),
+        relay::routes(),
+        health::routes(),
+    ];
     resources.into_iter().flatten().collect()
 }
 
@@ -251,8 +257,7 @@ impl HttpApi {
     /// server with credentials accepts any name, because the attacker's web page has no access
     /// token.
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
-        let needs_credential = self.context.state.service.anybody().is_none();
-        if needs_credential {
+        if self.context.state.service.credentials().are_required {
             return Ok(());
         }
         origins::check_host(&self.context.state, uri, headers)

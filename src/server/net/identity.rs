@@ -102,6 +102,8 @@ pub enum Purpose {
     Bootstrap,
     /// Requests about a node that a client has sent to another node.
     Relay,
+    /// Comparisons of the copies of the credentials, from cluster version 4 on.
+    Credentials,
 }
 
 impl Purpose {
@@ -115,7 +117,8 @@ impl Purpose {
             | Purpose::Operations
             | Purpose::Sync
             | Purpose::Messages
-            | Purpose::Relay => false,
+            | Purpose::Relay
+            | Purpose::Credentials => false,
         }
     }
 }

@@ -20,15 +20,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ApStatus, BrokenLink, ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource,
-    LinkFault, LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults,
-    PeerState, RecordId, RegistryUsage, RejectedStatus, RelayedBody, Role, SelfCheckBody,
-    ServerSettings, TableLimit,
+    ApStatus, BrokenLink, ClusterStatus, ConflictRecord, CredentialChangeBody, CredentialsBody,
+    FailureReason, Faults, LimitedResource, LinkFault, LostTraffic, MemoryShare, MemoryStatus,
+    Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus,
+    RelayedBody, Role, SelfCheckBody, ServerSettings, TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
+use super::credential_keeper::CredentialKeeper;
 use super::identity_store::IdentityStore;
 use super::relay::Relay;
 use super::self_check::SelfCheck;
@@ -37,6 +38,7 @@ use crate::cluster::{
     Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection,
     one_more_raises_quorum, promotion_waits,
 };
+use crate::credentials::{CredentialChange, CredentialRejection};
 use crate::gossip::GossipNode;
 use crate::limits::Budget;
 use crate::metrics::FileGauges;
@@ -46,7 +48,6 @@ use crate::net::peers::Rejections;
 use crate::net::transport::PeerTransport;
 use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::registry::{CommandFailure, CommandOptions};
-use crate::service::CurrentCredentials;
 
 /// For this long after its start, a node may not have heard from healthy peers yet, and so does not
 /// blame them for its delayed promotion.
@@ -75,8 +76,7 @@ pub struct NodeView {
     pub reported_removal: watch::Sender<Option<String>>,
     pub started: Instant,
     pub default_mode: Mode,
-    /// The access tokens of clients, if any are configured.
-    pub credentials: Option<CurrentCredentials>,
+    pub credentials: Arc<CredentialKeeper>,
     pub has_open_peer_port: bool,
     pub self_check: SelfCheck,
     pub relay: Relay,
@@ -256,12 +256,12 @@ impl NodeView {
         // member's disk id, which all members know, and clients do not.
         let first_member = raft.members.keys().next()?;
         let secret = self.identity.current().members.get(first_member)?.disk;
-        let credentials = self.credentials.as_ref().map(|current| current.load().digest(secret));
+        let credentials = self.credentials.copy.current.load();
 
         Some(ServerSettings {
             default_mode: self.default_mode,
-            credentials,
-            open_peer_port: self.has_open_peer_port,
+            credentials: credentials.are_required.then(|| credentials.digest(secret)),
+            open_peer_port: credentials.are_required && self.has_open_peer_port,
         })
     }
 
@@ -397,6 +397,19 @@ impl Cluster for NodeView {
     ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
         let cp = self.cp.require().map_err(CommandFailure::NotApplied)?;
         cp.registry.change(change, options).await
+    }
+
+    async fn change_credentials(
+        &self,
+        change: CredentialChange,
+        is_allowed: Box<dyn FnOnce() -> bool + Send>,
+        deadline: Instant,
+    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure> {
+        self.credentials.change(change, is_allowed, deadline).await
+    }
+
+    async fn list_credentials(&self, deadline: Instant) -> Result<CredentialsBody, FailureReason> {
+        self.credentials.list(deadline).await
     }
 
     async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
@@ -541,7 +554,7 @@ pub async fn observe_usage(node: Weak<NodeView>) {
         let budgets = view.member_budgets(&view.raft_status());
         view.budget.set_members(budgets.into_values());
 
-        let writers = view.credentials.as_ref().map_or(0, |current| current.load().writers());
+        let writers = view.credentials.copy.current.load().writers;
         view.gossip.registry.observe_usage(writers);
         if let Some(cp) = view.cp.get() {
             cp.registry.observe_usage(writers);

@@ -25,6 +25,8 @@ use crate::net::advice::REPLACE_NODE;
 pub const IDENTITY_FILE: &str = "identity.json";
 /// A file that marks the directory as a copy of a running node's directory (protocol T9).
 pub const COPY_MARK: &str = "is-a-copy";
+/// The node's copy of the cluster's credentials.
+pub const CREDENTIALS_COPY: &str = "credentials.copy";
 /// A file that a restore creates first, and finally renames to [`IDENTITY_FILE`].
 pub const RESTORE_MARK: &str = "restore-unfinished";
 /// The subdirectory into which `quorate restore --from` copies the files of a surviving node, so
@@ -33,7 +35,7 @@ pub const SURVIVOR_COPY: &str = "survivor";
 /// Everything that a restore writes while [`RESTORE_MARK`] exists.
 pub const RESTORED: [&str; 5] = [SURVIVOR_COPY, "snap", "raft", "cp.new", "cp.owner"];
 /// Everything else that a node writes, always after its identity.
-const WRITTEN_BY_NODE: [&str; 3] = ["starts", "ap", COPY_MARK];
+const WRITTEN_BY_NODE: [&str; 4] = ["starts", "ap", COPY_MARK, CREDENTIALS_COPY];
 
 /// The files that a running node keeps open. The file system does not reuse the id of an open file,
 /// so a replacement always has another id.

@@ -275,7 +275,8 @@ impl AdmissionRule for IdentityStore {
             | Purpose::Operations
             | Purpose::Sync
             | Purpose::Messages
-            | Purpose::Relay => Admission::Later,
+            | Purpose::Relay
+            | Purpose::Credentials => Admission::Later,
         }
     }
 

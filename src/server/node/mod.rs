@@ -9,6 +9,8 @@
 //!
 //! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`], [`reload`]: certificates, credentials and keys, and how they are reloaded
+//! - [`credential_copy`], [`credential_keeper`]: this node's copy of the cluster's credentials, and
+//!   how it is kept current
 //! - [`startup`]: the stages of the start
 //! - [`settings`]: what the configuration means for the transport and the registries
 //! - [`node`]: the running node, and its stop
@@ -41,6 +43,8 @@ mod cluster;
 mod cluster_id_file;
 pub mod config;
 mod cp_slot;
+mod credential_copy;
+mod credential_keeper;
 mod directory;
 pub mod flags;
 pub mod identity;

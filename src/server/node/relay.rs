@@ -17,11 +17,12 @@ use bytes::Bytes;
 use quorate_api::{NodeId, NodeStatus, PeerState, RelayedBody, write};
 use tokio::time::Instant;
 
+use crate::credentials::Rights;
 use crate::http::HttpApi;
 use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClients};
 use crate::net::transport::PeerTransport;
-use crate::service::{Principal, Rights};
+use crate::service::Principal;
 
 /// Maximum number of requests that wait for the connection to one member.
 const QUEUE_LEN_MAX: usize = 256;

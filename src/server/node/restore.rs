@@ -68,6 +68,8 @@ pub struct Restored {
     /// The leases that have names and the longest TTLs, longest first, each with its first entries.
     /// Their holders may keep working for that long after the old cluster has stopped.
     pub longest_leases: Vec<LeaseStatus>,
+    /// The number of access tokens that the source has.
+    pub access_tokens: usize,
 }
 
 /// The header of a backup that this release can restore, and the numbers of items in its table.
@@ -313,14 +315,20 @@ async fn write_new_cluster(
     table.skip_to(revision);
 
     let longest_leases = longest_leases(&table);
+    let access_tokens = table.credentials().tokens.len();
 
     let cluster = format!("{:016x}", rand::random::<u64>());
     let member = first_member(name.or(old.name), peer);
     let owner = DataOwner { cluster: cluster.clone(), node: FIRST_NODE };
     backup::restore(dir, &owner, &member, table, old.term + 1).await?;
 
-    let restored =
-        Restored { cluster, from: (old.cluster, old_revision), revision, longest_leases };
+    let restored = Restored {
+        cluster,
+        from: (old.cluster, old_revision),
+        revision,
+        longest_leases,
+        access_tokens,
+    };
     wait_for_holders(&restored);
 
     // The identity comes last, because a node can start as soon as it exists.

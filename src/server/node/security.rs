@@ -4,7 +4,7 @@
 //!
 //! | Port    | Encryption                  | Who is accepted                    |
 //! |---------|-----------------------------|------------------------------------|
-//! | clients | `--tls-cert`, `--tls-key`   | `--credentials`, `--tls-client-ca` |
+//! | clients | `--tls-cert`, `--tls-key`   | credentials, `--tls-client-ca`     |
 //! | peers   | `--peer-cert`, `--peer-key` | `--peer-ca`, `--cluster-key-file`  |
 //!
 //! Credentials are of little use while the peer port is *open*, which means unprotected and
@@ -13,6 +13,7 @@
 //! [`SecurityArgs`] has the flags as they were typed, and [`Security`] the validated settings. The
 //! files are loaded through a [`FileReloader`], so that they can be renewed while the node runs.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,16 +23,17 @@ use quorate_input::Text;
 
 use super::flags::number;
 use super::reload::{FileReloader, Validation};
+use crate::credentials::{CredentialsError, CredentialsFile};
 use crate::http::ServeOptions;
 use crate::metrics::{FileGauges, Meter};
 use crate::net::cluster_key::ClusterKeys;
 use crate::net::security::PeerSecurity;
 use crate::net::tls::{self, HttpTls, PeerTls, TlsError};
-use crate::service::{Credentials, CurrentCredentials};
 use crate::trust::Trusted;
 
 /// The end of each message about an unprotected peer port.
-const PEER_ADVICE: &str = "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
+pub(super) const PEER_ADVICE: &str =
+    "pass --peer-cert, --peer-key, --peer-ca and --cluster-key-file";
 
 /// The flags of `quorate serve` for certificates, credentials and limits.
 #[derive(Args, Clone, Debug)]
@@ -45,8 +47,11 @@ pub struct SecurityArgs {
     /// Accept only clients with a certificate from this CA (PEM)
     #[arg(long, env = "QUORATE_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Accept only clients with an access token that is listed in this file, one JSON object per
-    /// line (see quorate credential new)
+    /// Require access tokens. A cluster without credentials gets those in this file, which is
+    /// ignored from then on, and may be empty (see quorate credential new)
+    #[arg(long, env = "QUORATE_INITIAL_CREDENTIALS", value_name = "FILE")]
+    pub initial_credentials: Option<PathBuf>,
+    /// Require access tokens, and accept those in this file at this server, besides the cluster's
     #[arg(long, env = "QUORATE_CREDENTIALS", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
     /// This server's certificate for other servers, with its chain (PEM); its DNS name must be
@@ -63,7 +68,7 @@ pub struct SecurityArgs {
     /// base64; during a key rotation, the file has two lines
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
-    /// Let a new server with --credentials start without --peer-cert, because a firewall protects
+    /// Let a server with credentials run without --peer-cert, because a firewall protects
     /// its peer port
     #[arg(long, env = "QUORATE_ALLOW_OPEN_PEER_PORT")]
     pub allow_open_peer_port: bool,
@@ -84,6 +89,7 @@ pub struct SecurityArgs {
 pub struct Security {
     pub http_tls: Option<HttpTlsFiles>,
     pub credentials: Option<PathBuf>,
+    pub initial_credentials: Option<PathBuf>,
     pub peers: Option<PeerSecurityFiles>,
     /// True if the operator accepts that the peer port bypasses the credentials.
     pub allows_open_peer_port: bool,
@@ -92,6 +98,12 @@ pub struct Security {
     /// The text of a credentials file that never changes, for the simulation. No flag sets it.
     #[doc(hidden)]
     pub fixed_credentials: Option<String>,
+}
+
+/// The credentials of `--credentials` and `--initial-credentials`, which follow their files.
+pub(super) struct CredentialFiles {
+    pub own: Option<Arc<Trusted<CredentialsFile>>>,
+    pub initial: Option<Arc<Trusted<CredentialsFile>>>,
 }
 
 /// The TLS files for client connections.
@@ -122,6 +134,7 @@ impl TryFrom<SecurityArgs> for Security {
         Ok(Self {
             http_tls,
             credentials: args.credentials,
+            initial_credentials: args.initial_credentials,
             peers,
             allows_open_peer_port: args.allow_open_peer_port,
             max_connections: args.max_connections.map(|max| max as usize),
@@ -171,17 +184,16 @@ impl Security {
         if self.http_tls.is_some() { "https" } else { "http" }
     }
 
-    /// Returns whether other machines can bypass the credentials by joining the cluster.
+    /// Returns whether other machines can bypass any credentials by joining the cluster.
     pub fn has_open_peer_port(&self, peer: SocketAddr) -> bool {
-        self.credentials.is_some() && self.peers.is_none() && !peer.ip().is_loopback()
+        self.peers.is_none() && !peer.ip().is_loopback()
     }
 
-    /// Rejects a new node whose credentials could be bypassed through its peer port. An existing
-    /// member is not checked, because it would then fail to start after an upgrade.
-    pub(super) fn check_new_node(&self, peer: SocketAddr) -> Result<(), String> {
+    /// Rejects an open peer port, for a node with credentials.
+    pub(super) fn check_peer_port(&self, peer: SocketAddr) -> Result<(), String> {
         if self.has_open_peer_port(peer) && !self.allows_open_peer_port {
             return Err(format!(
-                "anyone who reaches {peer} could join the cluster, and so bypass --credentials: \
+                "anyone who reaches {peer} could join the cluster, and so bypass the credentials: \
                  {PEER_ADVICE}. If a firewall protects that port, or the other servers do not use \
                  TLS yet, pass --allow-open-peer-port"
             ));
@@ -192,6 +204,7 @@ impl Security {
     /// Returns a warning for each missing protection of an address that others can reach.
     pub fn warnings(&self, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
         let mut warnings = Vec::new();
+        let has_credentials = self.credentials.is_some() || self.initial_credentials.is_some();
 
         if !http.ip().is_loopback() {
             if self.http_tls.is_none() {
@@ -200,10 +213,10 @@ impl Security {
                      what clients send: pass --tls-cert and --tls-key"
                 ));
             }
-            if self.credentials.is_none() {
+            if !has_credentials {
                 warnings.push(format!(
-                    "{http} can be reached from other machines, and anyone who reaches it can \
-                     change everything: pass --credentials"
+                    "{http} can be reached from other machines, and while the cluster has no \
+                     credentials, anyone can change everything: pass --initial-credentials"
                 ));
             }
         }
@@ -214,12 +227,12 @@ impl Security {
                     "{peer} can be reached from other machines, and anyone who reaches it can join \
                      the cluster or pose as a server: {PEER_ADVICE}"
                 ));
-            } else if self.credentials.is_some() {
+            } else if has_credentials {
                 // Credentials suggest that the operator does not trust this machine's other users,
                 // and those can reach a loopback address.
                 warnings.push(format!(
                     "every user of this machine can join the cluster or pose as a server at \
-                     {peer}, and so bypass --credentials: {PEER_ADVICE}"
+                     {peer}, and so bypass the credentials: {PEER_ADVICE}"
                 ));
             }
         }
@@ -261,49 +274,60 @@ impl Security {
     }
 
     /// Reads the TLS files and the credentials for clients, and adds them to the reloader. Returns
-    /// the options for the HTTP server, and the credentials if there are any.
+    /// the options for the HTTP server, and the credentials.
     pub(super) fn load_client_files(
         &self,
         reloader: &mut FileReloader,
         meter: &Meter,
-    ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
+    ) -> Result<(ServeOptions, CredentialFiles), String> {
         let mut options = ServeOptions::default();
         if let Some(files) = self.http_tls.clone() {
             let tls = load_http_tls(files, reloader, meter);
             options.tls = Some(tls.map_err(|error| format!("TLS for clients: {error}"))?);
         }
 
-        let credentials = self.load_credentials(reloader)?;
-        Ok((options, credentials))
-    }
-
-    /// Returns the credentials, or `None` if this node accepts clients without an access token.
-    fn load_credentials(
-        &self,
-        reloader: &mut FileReloader,
-    ) -> Result<Option<CurrentCredentials>, String> {
-        if let Some(text) = &self.fixed_credentials {
-            let credentials = Credentials::parse(text).map_err(|error| error.to_string())?;
-            return Ok(Some(Trusted::new(credentials)));
-        }
-        let Some(file) = &self.credentials else { return Ok(None) };
-
-        let path = file.clone();
-        let read = move |_| {
-            read_credentials(&path)
-                .map_err(|error| format!("--credentials {}: {error}", path.display()))
+        let own = match (&self.fixed_credentials, &self.credentials) {
+            (Some(text), _) => {
+                Some(Trusted::new(CredentialsFile::parse(text).map_err(|error| error.to_string())?))
+            }
+            (None, Some(file)) => {
+                Some(load_credentials("credentials", file, CredentialsFile::parse, reloader)?)
+            }
+            (None, None) => None,
         };
 
-        // Suppose that an operator deletes an access token, and makes a typo in another line.
-        // Keeping the old credentials would keep the deleted token valid. So the reloader
-        // *salvages* an invalid file: it puts the valid lines into effect.
-        let path = file.clone();
-        let salvage = move || Credentials::salvage(&Text::read(&path).ok()?.lossy());
-
-        let current =
-            reloader.watch_with_salvage("credentials", vec![file.clone()], read, salvage)?;
-        Ok(Some(current))
+        // A machine that is added later needs no credentials of its own.
+        let parse_initial = |text: &str| match CredentialsFile::parse(text) {
+            Err(CredentialsError::Empty) => Ok(CredentialsFile::default()),
+            parsed => parsed,
+        };
+        let initial = self.initial_credentials.as_ref();
+        let load = |file| load_credentials("initial-credentials", file, parse_initial, reloader);
+        let initial = initial.map(PathBuf::as_path).map(load).transpose()?;
+        Ok((options, CredentialFiles { own, initial }))
     }
+}
+
+fn load_credentials(
+    flag: &'static str,
+    file: &Path,
+    parse: fn(&str) -> Result<CredentialsFile, CredentialsError>,
+    reloader: &mut FileReloader,
+) -> Result<Arc<Trusted<CredentialsFile>>, String> {
+    let path = file.to_owned();
+    let read = move |_| {
+        let failed = |error: &dyn Display| format!("--{flag} {}: {error}", path.display());
+        let text = Text::read(&path).map_err(|error| failed(&error))?.lossy();
+        parse(&text).map_err(|error| failed(&error))
+    };
+
+    // Suppose that an operator deletes an access token, and makes a typo in another line. Keeping
+    // the old credentials would keep the deleted token valid. So the reloader *salvages* an invalid
+    // file: it puts the valid lines into effect.
+    let path = file.to_owned();
+    let salvage = move || CredentialsFile::salvage(&Text::read(&path).ok()?.lossy());
+
+    reloader.watch_with_salvage(flag, vec![file.to_owned()], read, salvage)
 }
 
 fn load_http_tls(
@@ -332,11 +356,6 @@ fn load_http_tls(
 fn read_cluster_keys(file: &Path) -> Result<ClusterKeys, String> {
     let text = Text::read(file).map_err(|error| error.to_string())?.lossy();
     ClusterKeys::parse(&text).map_err(|error| error.to_string())
-}
-
-fn read_credentials(file: &Path) -> Result<Credentials, String> {
-    let text = Text::read(file).map_err(|error| error.to_string())?.lossy();
-    Credentials::parse(&text).map_err(|error| error.to_string())
 }
 
 /// Records in the metrics when the certificate of a flag expires.

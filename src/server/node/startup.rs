@@ -9,7 +9,7 @@
 //! 3. Open the transport to the peers.
 //! 4. Start the two registries: `cp`, which uses Raft, and `ap`, which uses gossip.
 //! 5. Spawn the tasks that admit new nodes, follow the membership, and monitor the node.
-//! 6. Install the HTTP API.
+//! 6. Catch up with the cluster's credentials, and install the HTTP API.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -24,13 +24,15 @@ use futures_util::future::BoxFuture;
 use quorate_api::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::bootstrap::Newcomer;
 use super::cluster::{NodeView, observe_usage, redial_rejected};
 use super::cluster_id_file;
 use super::config::Config;
 use super::cp_slot::CpSlot;
+use super::credential_copy::CredentialCopy;
+use super::credential_keeper::CredentialKeeper;
 use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
 use super::identity::{self, ClusterRecord, IdentityError, StoredIdentity};
@@ -45,6 +47,7 @@ use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
 use super::settings::{advertised_peer_address, gossip_config, own_info, raft_config};
 use super::starts::StartsFile;
+use crate::cluster::Cluster;
 use crate::delivery::MessageRouter;
 use crate::env::Env;
 use crate::env::network::BoundAddress;
@@ -60,14 +63,14 @@ use crate::net::transport::PeerTransport;
 use crate::raft::formats::v4;
 use crate::raft::types::version_of;
 use crate::raft::{self, RaftConfig, RaftStartError};
-use crate::service::{Backends, CurrentCredentials, Service, WaitingService};
+use crate::service::{Backends, Service, WaitingService};
 
 /// The reason why a node does not start, as one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A security file is unusable, or a new node's peer port would bypass its credentials.
+    /// A security file is unusable, or the node's peer port would bypass its credentials.
     #[error("{0}")]
     Security(String),
     #[error("cannot listen for {what} at {at}: {source}; {advice}")]
@@ -120,6 +123,7 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     report_if_slow(directory.check(), &node.config.data, &node.unready_reason).await;
 
     let removed = node.spawn_cluster_tasks(identity.node, &view, seed_requests);
+    node.catch_up_with_credentials(&view, removed.clone()).await?;
     let service = node.build_service(&view, peers.addresses);
     Ok(node.open_to_clients(identity, &view, service, removed))
 }
@@ -155,7 +159,7 @@ struct StartingNode {
     faults: FaultTable,
 
     http_address: SocketAddr,
-    credentials: Option<CurrentCredentials>,
+    credentials: Arc<CredentialCopy>,
     connections: Arc<OpenConnections>,
     /// The place where the HTTP server, which is already running, finds the API once it exists.
     api_slot: ApiSlot,
@@ -184,7 +188,7 @@ impl StartingNode {
 
         // Certificates and keys are checked before anything is written to the disk.
         let mut reloader = FileReloader::new(&meter);
-        let (mut options, credentials) = config
+        let (mut options, credential_files) = config
             .security
             .load_client_files(&mut reloader, &meter)
             .map_err(NodeError::Security)?;
@@ -196,9 +200,8 @@ impl StartingNode {
             .map_err(NodeError::Security)?;
 
         let identity = open_identity(config.clone(), &env, name).await?;
-        if identity.node == NO_ID {
-            config.security.check_new_node(config.peer).map_err(NodeError::Security)?;
-        }
+        let credentials = CredentialCopy::open(&env, &config.data, credential_files).await;
+        check_peer_port(&config, &credentials)?;
 
         let http_error = |error| listen_error("clients", "--http", config.http, error);
         let peer_error = |error| listen_error("peers", "--peer", config.peer, error);
@@ -211,7 +214,8 @@ impl StartingNode {
         let (unready_reason, unready_receiver) =
             watch::channel("this server is starting".to_owned());
         let connections = OpenConnections::new(meter.clone());
-        let service = WaitingService::new(meter.clone(), credentials.clone());
+        let service =
+            WaitingService { meter: meter.clone(), credentials: credentials.current.clone() };
         let api_slot = ApiSlot::new(identity.node, unready_receiver, service, connections.clone());
         api_slot.set_cluster_id(&identity.cluster);
         let (stop_http, stopped) = oneshot::channel::<()>();
@@ -226,13 +230,16 @@ impl StartingNode {
         let (starts_file, starts) =
             report_if_slow(recording, &config.data, &unready_reason).await?;
 
+        // Reloading starts now, because a wrong certificate or key may be what keeps this node from
+        // finding its cluster.
+        let following = tokio::spawn(credentials.clone().follow_files());
+        let tasks = reloader.start().into_iter().chain([following]);
+
         Ok(Self {
             store: Arc::new(IdentityStore::new(&env, &config.data, identity, starts)),
             budget: Budget::new(config.memory),
             faults: FaultTable::new(incarnation),
-            // Reloading starts now, because a wrong certificate or key may be what keeps this node
-            // from finding its cluster.
-            tasks: Vec::from_iter(reloader.start().map(|task| task.abort_handle())),
+            tasks: tasks.map(|task| task.abort_handle()).collect(),
             config,
             env,
             meter,
@@ -401,6 +408,16 @@ impl StartingNode {
         let (_, gossip) = report_if_slow(starting, &self.config.data, &self.unready_reason).await?;
         self.spawn(cp.clone().start_when_there_is_room(raft, transport.clone()));
 
+        let credentials = CredentialKeeper::new(
+            self.credentials.clone(),
+            cp.clone(),
+            self.store.clone(),
+            transport.clone(),
+            self.env.clone(),
+            self.config.security.check_peer_port(self.config.peer).is_err(),
+        );
+        self.spawn(credentials.clone().run(transport.clone()));
+
         Ok(Arc::new(NodeView {
             relay: Relay::new(transport.clone()),
             transport,
@@ -413,7 +430,7 @@ impl StartingNode {
             reported_removal: watch::Sender::default(),
             started: Instant::now(),
             default_mode: self.config.mode,
-            credentials: self.credentials.clone(),
+            credentials,
             has_open_peer_port: self.config.security.has_open_peer_port(self.config.peer),
             self_check: SelfCheck::new(self.env.clone(), self.config.election_timeout),
             reload_failures: self.meter.reload_failures.clone(),
@@ -453,6 +470,44 @@ impl StartingNode {
         removed_receiver
     }
 
+    /// Waits until this node can tell which access tokens are valid (protocol T16).
+    async fn catch_up_with_credentials(
+        &mut self,
+        view: &NodeView,
+        mut removed: watch::Receiver<Option<String>>,
+    ) -> Result<(), NodeError> {
+        const REASON_PERIOD: Duration = Duration::from_millis(250);
+        const WAITING: &str =
+            "this server needs a quorum to catch up with the cluster's credentials";
+
+        let explaining = async {
+            loop {
+                let reason =
+                    view.suspension().or_else(|| view.rejected()).or_else(|| view.joining());
+                self.unready_reason.send_replace(reason.unwrap_or_else(|| WAITING.to_owned()));
+                sleep(REASON_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = view.credentials.catch_up() => {}
+            _ = removed.wait_for(Option::is_some) => {
+                let dir = self.config.data.display().to_string();
+                return Err(IdentityError::Removed { dir, node: self.store.current().node }.into());
+            }
+            () = explaining => {}
+        }
+        check_peer_port(&self.config, &self.credentials)?;
+
+        // With a copy on its disk, a node that has served can do so again without a quorum. The
+        // task repeats a write that fails.
+        let _ =
+            report_if_slow(self.credentials.write(), &self.config.data, &self.unready_reason).await;
+        self.spawn(self.credentials.clone().write_changes());
+        self.credentials.finish_start();
+        Ok(())
+    }
+
     /// Builds the service that the HTTP API calls. `members` has the peer addresses at this start.
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
         let cp = view.cp.clone();
@@ -472,11 +527,9 @@ impl StartingNode {
         let backends =
             super::injected_bugs::wrap_registries(self.config.bugs, &self.env, &view.cp, backends);
 
-        let service = Service::new(backends).with_connections(self.connections.clone());
-        match self.credentials.clone() {
-            Some(credentials) => service.with_credentials(credentials),
-            None => service,
-        }
+        Service::new(backends)
+            .with_connections(self.connections.clone())
+            .with_credentials(self.credentials.current.clone())
     }
 
     /// Installs the HTTP API, which completes the start.
@@ -536,6 +589,14 @@ impl StartingNode {
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.push(tokio::spawn(task).abort_handle());
     }
+}
+
+/// Rejects a node whose credentials could be bypassed through its peer port.
+fn check_peer_port(config: &Config, credentials: &CredentialCopy) -> Result<(), NodeError> {
+    if !credentials.are_required() {
+        return Ok(());
+    }
+    config.security.check_peer_port(config.peer).map_err(NodeError::Security)
 }
 
 fn warn_about_dead_voters(config: &Config) {

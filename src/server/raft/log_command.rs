@@ -8,6 +8,7 @@
 use quorate_api::{Command, CredentialName, LeaseEpoch, Outcome};
 
 use super::formats::{v3, v4};
+use crate::credentials::CredentialEdit;
 
 /// Maximum number of leases that expire in one log command.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
@@ -29,6 +30,8 @@ pub enum LogCommand {
     /// Deletes some entries of the large lease with this number, and expires the lease if it is
     /// still live. The leader repeats this log command until no entry is left.
     Release { lease: u64, entries_max: u64 },
+    /// Changes the cluster's credentials, as the leader has planned it (protocol T16).
+    Credentials(Vec<CredentialEdit>),
 }
 
 /// One request of a client: a command or a batch, and the rules by which it is applied.
@@ -69,7 +72,9 @@ impl LogCommand {
     pub fn writes(&self) -> &[Write] {
         match self {
             LogCommand::Writes(writes) => writes,
-            LogCommand::Expire { .. } | LogCommand::Release { .. } => &[],
+            LogCommand::Expire { .. } | LogCommand::Release { .. } | LogCommand::Credentials(_) => {
+                &[]
+            }
         }
     }
 
@@ -81,6 +86,7 @@ impl LogCommand {
     /// Returns the lowest cluster version at which every member applies this log command alike.
     pub fn min_version(&self) -> u16 {
         match self.writes() {
+            _ if matches!(self, Self::Credentials(_)) => v4::VERSION,
             [] | [Write { epoch: None, first_revision: None, .. }] => v3::VERSION,
             _ => v4::VERSION,
         }

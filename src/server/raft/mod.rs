@@ -13,6 +13,7 @@
 //!
 //! The other modules:
 //!
+//! - [`credentials`]: reads and writes the cluster's credentials
 //! - [`election`]: who leads, and when this node campaigns, votes, sends heartbeats and resigns
 //! - [`formats`]: the encodings of log commands, their results and the table, by cluster version
 //! - `gauges`: read-only views for the simulation
@@ -23,6 +24,7 @@
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
 
+pub mod credentials;
 pub mod election;
 pub mod formats;
 #[cfg(any(test, feature = "injected-bugs"))]

@@ -28,6 +28,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
 
+use super::credentials::CredentialLog;
 use super::election::fitness::MemberHealth;
 use super::election::leadership::{Leadership, Timing};
 use super::handles::RaftHandles;
@@ -204,6 +205,7 @@ pub struct RaftInsight {
 /// A running node.
 pub struct RaftNode {
     pub registry: Arc<RaftRegistry>,
+    pub credentials: Arc<CredentialLog>,
     pub(super) health: Arc<MemberHealth>,
     pub(super) changer: Arc<MembershipChanger>,
     pub(super) handles: RaftHandles,
@@ -488,6 +490,7 @@ impl RaftNode {
         self.tasks.iter().for_each(AbortHandle::abort);
         let Self {
             registry,
+            credentials,
             health,
             changer,
             handles,
@@ -505,7 +508,7 @@ impl RaftNode {
 
         // The log and the snapshot store close when their last handles are dropped.
         let env = handles.env.clone();
-        drop((registry, health, changer, handles, snapshots));
+        drop((registry, credentials, health, changer, handles, snapshots));
 
         // A snapshot in progress is finished first.
         let closing = env.spawn_blocking(move || {

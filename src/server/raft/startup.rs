@@ -16,6 +16,7 @@ use openraft::errors::{Fatal, InitializeError, RaftError};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
+use super::credentials::CredentialLog;
 use super::election::contacts::Contacts;
 use super::election::driver::Elector;
 use super::election::fitness::{MemberHealth, measure_links};
@@ -120,6 +121,7 @@ async fn start_node(
 
     Ok(RaftNode {
         registry: parts.registry,
+        credentials: parts.credentials,
         health: parts.health,
         changer: parts.changer,
         handles,
@@ -260,6 +262,7 @@ struct Parts {
     changer: Arc<MembershipChanger>,
     disks: Arc<QuorumDisks>,
     leader: Arc<LeaderService>,
+    credentials: Arc<CredentialLog>,
     registry: Arc<RaftRegistry>,
 }
 
@@ -310,6 +313,7 @@ fn build_parts(
         memory,
         disks.clone(),
     );
+    let credentials = Arc::new(CredentialLog::new(handles, router.clone(), reads.clone()));
     let leader = Arc::new(LeaderService::new(handles, admission, reads, changer.clone()));
 
     let registry = RaftRegistry::new(
@@ -320,7 +324,7 @@ fn build_parts(
         changer.clone(),
         config.counts_from_clock,
     );
-    Parts { router, health, changer, disks, leader, registry: Arc::new(registry) }
+    Parts { router, health, changer, disks, leader, credentials, registry: Arc::new(registry) }
 }
 
 /// Spawns the tasks that take part in elections and respond to peers.

@@ -31,6 +31,7 @@ use super::storage::log::cache;
 use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::storage::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::credentials::ClusterCredentials;
 use crate::feed::Feed;
 use crate::panics;
 use crate::raft::log_command::CommandResult;
@@ -73,6 +74,7 @@ pub struct StateView {
     next_index: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
     membership: watch::Receiver<Arc<Membership>>,
+    credentials: watch::Receiver<Arc<ClusterCredentials>>,
     snapshot_wanted: Arc<AtomicBool>,
     failure: watch::Receiver<Option<String>>,
 }
@@ -87,6 +89,11 @@ impl StateView {
     /// this node has applied. It is updated before [`now`](Self::now).
     pub fn membership(&self) -> watch::Receiver<Arc<Membership>> {
         self.membership.clone()
+    }
+
+    /// Returns a watch on the cluster's credentials. It is updated before [`now`](Self::now).
+    pub fn credentials(&self) -> watch::Receiver<Arc<ClusterCredentials>> {
+        self.credentials.clone()
     }
 
     /// Returns the cluster version that this node has applied, or 0 before the first membership.
@@ -152,6 +159,7 @@ pub struct StateMachine {
     table: Table,
     applied: Option<LogId>,
     membership: watch::Sender<Arc<Membership>>,
+    credentials: watch::Sender<Arc<ClusterCredentials>>,
     published: Arc<ArcSwap<PublishedState>>,
     next_index: watch::Sender<u64>,
     events: Feed<ChangeSet>,
@@ -181,6 +189,7 @@ impl StateMachine {
             table: Table::default(),
             applied: None,
             membership: watch::Sender::new(Arc::default()),
+            credentials: watch::Sender::default(),
             published: Arc::default(),
             next_index: watch::Sender::new(0),
             events,
@@ -196,6 +205,7 @@ impl StateMachine {
             next_index: machine.next_index.subscribe(),
             events: machine.events.clone(),
             membership: machine.membership.subscribe(),
+            credentials: machine.credentials.subscribe(),
             snapshot_wanted: machine.snapshot_wanted.clone(),
             failure: machine.failure.subscribe(),
         };
@@ -321,6 +331,9 @@ impl StateMachine {
             self.published.load().table.revision()
         );
 
+        if !Arc::ptr_eq(&self.credentials.borrow(), self.table.credentials()) {
+            self.credentials.send_replace(self.table.credentials().clone());
+        }
         self.published.store(Arc::new(state));
         self.next_index.send_replace(next_index);
     }

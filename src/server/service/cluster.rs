@@ -8,7 +8,8 @@
 //! | the status, the injected faults, probes        | any valid credential                   |
 //! | reading or acknowledging a conflict record     | readers or writers of its name         |
 //! | the self-check                                 | clients that may write something       |
-//! | membership, snapshots, backups, setting faults | admins, with a line in the audit log   |
+//! | backups                                        | its own permission, with an audit line |
+//! | membership, snapshots, setting faults          | admins, with a line in the audit log   |
 //!
 //! A *conflict record* shows that `ap` has granted a name twice, for example during a partition.
 
@@ -194,7 +195,7 @@ impl Service {
         caller: &Principal,
         deadline: Instant,
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
-        caller.check_admin("take a backup")?;
+        caller.check_backup()?;
 
         let audited = AuditedRequest::begin_admin(caller, "backup", "cp");
         let beginning = self.backends.cluster.backup(deadline);

@@ -1,321 +1,306 @@
-//! The credentials file: creating its lines, parsing it, and looking up access tokens.
+//! The access tokens that this server accepts, and the requests with which an admin changes them.
 //!
-//! A *credential* is a name with permissions. A client proves that it has one by presenting a
-//! random *access token*. The server stores only the token's hash, so the file reveals no secret.
-//! It has one JSON object per line, so that it can be edited by hand:
-//!
-//! ```text
-//! # Comments and empty lines are skipped.
-//! {"name":"team","sha256":"9f86...0a08","read":["shared/"],"write":["team/"]}
-//! {"name":"root","sha256":"6030...c752","admin":true}
-//! ```
-//!
-//! To rotate an access token, an operator adds a second line with the same name and permissions,
-//! and later removes the first. The file may change while the server runs, so an open stream waits
-//! for the [`Revocation`] of its token. Servers compare a [digest](Credentials::digest) of their
-//! credentials, to detect files that differ.
+//! [`Credentials`] combines the cluster's credentials with the server's own files. It is replaced
+//! as a whole whenever one of them changes, so a request needs no lock. An open stream waits for
+//! the [`Revocation`] of its token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
-use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
-use quorate_api::{CredentialName, Name};
-use ring::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
+use quorate_api::{
+    CredentialChangeBody, CredentialName, CredentialsBody, FailureReason, UnixMillis,
+};
 use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use subtle::{ConditionallySelectable, ConstantTimeEq};
+use tokio::time::{Instant, sleep};
 
-use super::principal::{Principal, Rights, TokenHash};
+use super::audit::{AuditedRequest, describe_failure};
+use super::principal::{Forbidden, Principal};
+use super::{Service, by_deadline};
+use crate::credentials::{
+    ClusterCredentials, CredentialChange, CredentialRejection, CredentialsFile, Rights, TokenHash,
+};
+use crate::env::clock::{Clock, SystemClock};
+use crate::limits::Usage;
+use crate::registry::CommandFailure;
 use crate::trust::Trusted;
 
-/// The prefix of every access token, which lets secret scanners recognise it.
-const TOKEN_PREFIX: &str = "quorate_";
-/// The random bytes in an access token. With this much entropy, the hash needs neither a salt nor a
-/// slow function.
-const TOKEN_LEN: usize = 32;
-/// The bytes in the digest by which servers compare their credentials.
+/// The bytes in the digest by which servers compare their files.
 const DIGEST_LEN: usize = 4;
+/// The longest time for which a stream misses a jump of the clock past its token's expiry.
+const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(10);
 
 /// Credentials that may be replaced while a server runs.
 pub type CurrentCredentials = Arc<Trusted<Credentials>>;
 
-/// All credentials that a server accepts, by the hashes of their access tokens.
+/// All access tokens that a server accepts.
 ///
-/// - No hash appears twice, so an access token has exactly one principal.
-/// - Entries with the same name have the same permissions, and share the count of the resources
-///   that they use, so that a second access token does not double a credential's limits.
+/// - A token that the cluster knows has the cluster's permissions and expiry, and stays revoked,
+///   whatever a file says.
+/// - Tokens with the same name share the count of the resources that they use, so that a second
+///   token does not double a credential's limits.
 pub struct Credentials {
-    entries: Vec<(TokenHash, Principal)>,
-    /// A hash of all entries, regardless of their order. It could confirm a guessed access token,
-    /// so it never leaves this type.
+    /// A lookup's timing reveals only the beginning of a hash, from which no token can be derived.
+    tokens: BTreeMap<TokenHash, Principal>,
+    usages: BTreeMap<CredentialName, Arc<Usage>>,
+    /// False if every client may do everything.
+    pub are_required: bool,
+    /// The reason why the server cannot judge any access token now, and so serves no client.
+    pub unavailable: Option<&'static str>,
+    /// The number of credentials that may write something.
+    pub writers: usize,
+    /// A hash of the tokens that only the files have. It could confirm a guessed access token, so
+    /// it never leaves this type.
     fingerprint: TokenHash,
+    clock: Arc<dyn Clock>,
+}
+
+/// The reason why an access token is not accepted.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TokenError {
+    Unknown,
+    Expired,
+}
+
+impl Default for Credentials {
+    fn default() -> Self {
+        Self::none(Arc::new(SystemClock))
+    }
+}
+
+impl Credentials {
+    /// Returns the credentials of a server that requires no access token.
+    pub fn none(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            tokens: BTreeMap::new(),
+            usages: BTreeMap::new(),
+            are_required: false,
+            unavailable: None,
+            writers: 0,
+            fingerprint: fingerprint(&BTreeMap::new()),
+            clock,
+        }
+    }
+
+    /// Returns the credentials that these sources give. Usages and last uses are carried over.
+    pub fn rebuilt(&self, cluster: &ClusterCredentials, files: &[&CredentialsFile]) -> Self {
+        let in_files = files.iter().flat_map(|file| &file.tokens);
+        let local = BTreeMap::from_iter(in_files.filter(|(hash, _)| !cluster.knows(hash)));
+
+        let replicated = cluster.tokens.iter().filter_map(|(hash, token)| {
+            Some((hash, cluster.rights.get(&token.name)?, token.expires_at))
+        });
+        let all = local.iter().map(|(&hash, &rights)| (hash, rights, None)).chain(replicated);
+
+        let mut usages = BTreeMap::new();
+        for (_, rights, _) in all.clone() {
+            let usage = self.usages.get(&rights.name).cloned().unwrap_or_default();
+            usages.entry(rights.name.clone()).or_insert(usage);
+        }
+
+        // A server's only credential need not share the limits, so its usage is not tracked.
+        let tokens = BTreeMap::from_iter(all.map(|(&hash, rights, expires_at)| {
+            let usage = if usages.len() > 1 { usages.get(&rights.name).cloned() } else { None };
+            let previous = self.tokens.get(&hash);
+            (hash, Principal::of_token(hash, rights.clone(), expires_at, usage, previous))
+        }));
+        let writers = tokens.values().filter(|caller| caller.is_writer()).map(Principal::name);
+
+        Self {
+            writers: BTreeSet::from_iter(writers).len(),
+            tokens,
+            usages,
+            are_required: cluster.generation != 0 || !files.is_empty(),
+            unavailable: None,
+            fingerprint: fingerprint(&local),
+            clock: self.clock.clone(),
+        }
+    }
+
+    /// Returns the credentials of a server that has only this file.
+    #[cfg(test)]
+    pub fn parse(text: &str) -> Result<Self, crate::credentials::CredentialsError> {
+        let file = CredentialsFile::parse(text)?;
+        Ok(Self::default().rebuilt(&ClusterCredentials::default(), &[&file]))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tokens.is_empty()
+    }
+
+    /// Returns a digest that is equal for files with equal access tokens and permissions. It
+    /// reveals nothing to those who do not know `secret`.
+    pub fn digest(&self, secret: u64) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.to_le_bytes());
+        HEXLOWER.encode(&hmac::sign(&key, &self.fingerprint.0).as_ref()[..DIGEST_LEN])
+    }
+
+    /// Returns the principal of an access token, and records the token's use.
+    pub fn find(&self, token: &[u8]) -> Result<&Principal, TokenError> {
+        let caller = self.tokens.get(&TokenHash::of(token)).ok_or(TokenError::Unknown)?;
+
+        let now = self.now();
+        if caller.expires_at().is_some_and(|at| at <= now) {
+            return Err(TokenError::Expired);
+        }
+        caller.record_use(now);
+        Ok(caller)
+    }
+
+    /// Returns whether a client would be authenticated as before.
+    pub fn still_accepts(&self, caller: &Principal) -> bool {
+        if self.unavailable.is_some() || !self.are_required {
+            return self.unavailable.is_none();
+        }
+        let Some(known) = caller.token().and_then(|hash| self.tokens.get(hash)) else {
+            return false;
+        };
+        known.has_terms_of(caller) && known.expires_at().is_none_or(|at| at > self.now())
+    }
+
+    /// Returns the latest use of each access token that this server has seen since its start.
+    pub fn last_uses(&self) -> impl Iterator<Item = (TokenHash, UnixMillis)> {
+        let now = self.now();
+        self.tokens.iter().filter_map(move |(hash, caller)| Some((*hash, caller.last_use(now)?)))
+    }
+
+    fn now(&self) -> UnixMillis {
+        UnixMillis(self.clock.wall_ms())
+    }
+}
+
+/// Hashes the access tokens and their permissions, regardless of the order of lines and prefixes.
+fn fingerprint(tokens: &BTreeMap<&TokenHash, &Arc<Rights>>) -> TokenHash {
+    let lines = tokens.iter().map(|(hash, rights)| {
+        let Rights {
+            name,
+            read,
+            write,
+            read_exact,
+            write_exact,
+            read_groups,
+            inspect,
+            backup,
+            admin,
+        } = &***rights;
+        let keys = |keys: &[String]| BTreeSet::from_iter(keys.iter().cloned());
+        let mut prefixes = vec![keys(read), keys(write)];
+
+        // Servers of different releases compare their digests, so this encoding is frozen. That is
+        // why later permissions are left out unless they are used.
+        if !read_groups.is_empty() {
+            prefixes.push(keys(read_groups));
+        }
+        if *inspect || *backup {
+            prefixes.push([format!("\0{inspect} {backup}")].into());
+        }
+
+        let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
+        (hash.0, name.as_str(), prefixes, exact, admin)
+    });
+    TokenHash::of(&serde_json::to_vec(&Vec::from_iter(lines)).expect("credentials are plain data"))
 }
 
 /// Lets a stream wait for the revocation of its client's access token.
 #[derive(Clone)]
 pub struct Revocation {
-    pub(super) credentials: Option<CurrentCredentials>,
+    pub(super) credentials: CurrentCredentials,
     pub(super) caller: Principal,
 }
 
 impl Revocation {
-    /// Waits until the client's access token is removed, or its permissions change.
+    /// Waits until the client's access token is revoked or expires, or its permissions change.
     pub async fn wait(&self) {
-        let Some(credentials) = &self.credentials else { return pending().await };
-        credentials.withdrawn(|current| current.still_accepts(&self.caller)).await;
-    }
-}
-
-/// The reason why a credentials file is invalid. It gives the line number but never quotes the
-/// line, which might contain an access token.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CredentialsError {
-    #[error("line {line}: not a credential: {reason}; `quorate credential new NAME` prints one")]
-    Malformed { line: usize, reason: String },
-    #[error("line {line}: sha256 must be 64 hexadecimal digits")]
-    NoHash { line: usize },
-    #[error("line {line}: the same access token as on an earlier line")]
-    SameToken { line: usize },
-    #[error("line {line}: {name} is already listed with different permissions")]
-    OtherRights { line: usize, name: CredentialName },
-    #[error("the file contains no credential, so no client could authenticate")]
-    Empty,
-}
-
-/// A line of the server's file.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Line {
-    name: CredentialName,
-    sha256: String,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    write: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read_exact: Vec<Name>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    write_exact: Vec<Name>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read_groups: Vec<String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    admin: bool,
-}
-
-/// A new credential: the access token for its holder, and the line for the server's file.
-pub struct NewCredential {
-    pub token: String,
-    pub line: String,
-}
-
-/// Creates a credential with a random access token.
-pub fn create_credential(rights: &Rights) -> NewCredential {
-    let mut random = [0; TOKEN_LEN];
-    SystemRandom::new().fill(&mut random).expect("the operating system has randomness");
-    let token = format!("{TOKEN_PREFIX}{}", HEXLOWER.encode(&random));
-
-    let line = Line {
-        name: rights.name.clone(),
-        sha256: HEXLOWER.encode(&hash(token.as_bytes())),
-        read: rights.read.clone(),
-        write: rights.write.clone(),
-        read_exact: rights.read_exact.clone(),
-        write_exact: rights.write_exact.clone(),
-        read_groups: rights.read_groups.clone(),
-        admin: rights.admin,
-    };
-    NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
-}
-
-impl Credentials {
-    /// Parses the text of the server's file.
-    pub fn parse(text: &str) -> Result<Self, CredentialsError> {
-        match Self::parse_lines(text) {
-            (_, Some(error)) => Err(error),
-            (credentials, None) if credentials.entries.is_empty() => Err(CredentialsError::Empty),
-            (credentials, None) => Ok(credentials),
+        tokio::select! {
+            biased;
+            () = self.credentials.withdrawn(|current| current.still_accepts(&self.caller)) => {}
+            () = self.wait_for_expiry() => {}
         }
     }
 
-    /// Returns the valid lines of a file that [`Credentials::parse`] rejects. Suppose that an
-    /// operator deletes a leaked access token, and makes a typo in another line: keeping the old
-    /// credentials would leave that token valid. Returns `None` if all lines are invalid, because
-    /// the file is then probably the wrong one.
-    pub fn salvage(text: &str) -> Option<Self> {
-        let (credentials, error) = Self::parse_lines(text);
-        (error.is_none() || !credentials.entries.is_empty()).then_some(credentials)
-    }
-
-    /// Returns the valid lines, and the error for the first invalid line.
-    fn parse_lines(text: &str) -> (Self, Option<CredentialsError>) {
-        // An invalid line does not end the parsing, because `salvage` needs the lines after it.
-        let mut parser = Parser::default();
-        let mut first_error = None;
-        for (line, text) in quorate_input::lines(text) {
-            let added = parser.add_line(line, text);
-            if first_error.is_none() {
-                first_error = added.err();
+    async fn wait_for_expiry(&self) {
+        let Some(expires_at) = self.caller.expires_at() else { return pending().await };
+        loop {
+            let left_ms = expires_at.0.saturating_sub(self.credentials.load().now().0);
+            if left_ms == 0 {
+                return;
             }
+            // Boxed, so that the timer does not add to the memory of every stream.
+            Box::pin(sleep(EXPIRY_CHECK_PERIOD.min(Duration::from_millis(left_ms)))).await;
         }
+    }
+}
 
-        // A server's only credential need not share the limits, so its usage is not tracked.
-        let Parser { mut entries, by_name } = parser;
-        if by_name.len() == 1 {
-            for (_, principal) in &mut entries {
-                *principal = principal.without_usage();
+impl Service {
+    /// Changes the cluster's credentials. From the outside in, the three results are those of the
+    /// permission check, of delivering the request, and of the change.
+    pub async fn change_credentials(
+        &self,
+        caller: &Principal,
+        change: CredentialChange,
+        deadline: Instant,
+    ) -> Result<Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>, Forbidden>
+    {
+        caller.check_admin("change credentials")?;
+
+        // Each access token gets a line of its own in the audit log.
+        let begin = |call, target: String| AuditedRequest::begin_admin(caller, call, target);
+        let permissions = |it| serde_json::to_string(&it).expect("permissions are plain data");
+        let audited = match &change {
+            CredentialChange::Add(tokens) => Vec::from_iter(tokens.iter().map(|token| {
+                let allows = token.permissions.clone().map_or("as before".to_owned(), permissions);
+                let target = format!("{} of {}, permissions {allows}", token.hash.id(), token.name);
+                begin("add access token", target)
+            })),
+            CredentialChange::Update(rights) => {
+                let allows = permissions(rights.permissions());
+                vec![begin("update credential", format!("{}, permissions {allows}", rights.name))]
             }
-        }
-
-        let fingerprint = fingerprint(&entries);
-        (Self { entries, fingerprint }, first_error)
-    }
-
-    /// Returns a digest that is equal for equal access tokens with equal permissions. It reveals
-    /// nothing to those who do not know `secret`.
-    pub fn digest(&self, secret: u64) -> String {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.to_le_bytes());
-        HEXLOWER.encode(&hmac::sign(&key, &self.fingerprint).as_ref()[..DIGEST_LEN])
-    }
-
-    /// Returns whether a client's access token is here, with the same permissions.
-    pub(super) fn still_accepts(&self, caller: &Principal) -> bool {
-        self.entries
-            .iter()
-            .any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
-    }
-
-    /// Returns the number of credentials that may write something. A credential with two access
-    /// tokens counts once.
-    pub fn writers(&self) -> usize {
-        let writers = self.entries.iter().filter(|(_, caller)| caller.is_writer());
-        BTreeSet::from_iter(writers.map(|(_, caller)| caller.name())).len()
-    }
-
-    /// Returns the principal of an access token, or `None` if the token is unknown.
-    pub fn find(&self, token: &[u8]) -> Option<&Principal> {
-        let hash = hash(token);
-
-        // Compare all hashes to the end, so that the timing reveals nothing about an access token.
-        let mut found = u64::MAX;
-        for (index, (known, _)) in self.entries.iter().enumerate() {
-            found.conditional_assign(&(index as u64), known.ct_eq(&hash));
-        }
-
-        // Without a match, the index is still out of range.
-        let (_, principal) = self.entries.get(usize::try_from(found).ok()?)?;
-        Some(principal)
-    }
-}
-
-/// The valid lines of a credentials file that have been read so far.
-#[derive(Default)]
-struct Parser {
-    entries: Vec<(TokenHash, Principal)>,
-    /// The principal of each credential, whose usage all of its access tokens share.
-    by_name: BTreeMap<CredentialName, Principal>,
-}
-
-impl Parser {
-    /// Adds the credentials on the line with this number, up to its first error. There are several
-    /// if `>>` has appended to a file without a final newline, which must not revoke the first.
-    fn add_line(&mut self, line: usize, mut text: &str) -> Result<(), CredentialsError> {
-        let malformed = |reason| CredentialsError::Malformed { line, reason };
-        while !text.is_empty() && !text.starts_with('#') {
-            if text.starts_with(TOKEN_PREFIX) {
-                return Err(malformed("this is an access token, so delete it".to_owned()));
+            CredentialChange::Revoke { name, id: Some(id) } => {
+                vec![begin("revoke access token", format!("{id} of {name}"))]
             }
+            CredentialChange::Revoke { name, id: None } => {
+                vec![begin("revoke credential", name.to_string())]
+            }
+        };
 
-            // Unlike an error in the types, an error in the syntax quotes nothing.
-            let json = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text))
-                .map_err(|error| {
-                    let reason = error.to_string().replace(" at line 1 ", " at ");
-                    malformed(format!("invalid JSON ({reason})"))
-                })?;
-            let fields = serde_path_to_error::deserialize(json)
-                .map_err(|error| malformed(explain_field(error.path())))?;
+        // The request may wait behind the revocation of its own access token.
+        let revocation = self.revocation(caller);
+        let is_allowed =
+            Box::new(move || revocation.credentials.load().still_accepts(&revocation.caller));
+        let changing = self.backends.cluster.change_credentials(change, is_allowed, deadline);
+        let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
+        let result = by_deadline(deadline, on_timeout, changing).await;
 
-            self.add(line, fields)?;
-            text = quorate_input::trim(&text[json.get().len()..]);
+        for record in audited {
+            record.end(match &result {
+                Ok(Ok(_)) => "done",
+                Ok(Err(_)) => "refused",
+                Err(failure) => describe_failure(failure),
+            });
         }
-        Ok(())
+        Ok(result)
     }
 
-    /// Adds one credential. An invalid credential changes nothing.
-    fn add(&mut self, line: usize, fields: Line) -> Result<(), CredentialsError> {
-        let Line { name, sha256, read, write, read_exact, write_exact, read_groups, admin } =
-            fields;
-        let rights = Rights { name, read, write, read_exact, write_exact, read_groups, admin };
+    /// Lists the cluster's credentials, with the last uses at all servers.
+    pub async fn list_credentials(
+        &self,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<Result<CredentialsBody, FailureReason>, Forbidden> {
+        caller.check_admin("list credentials")?;
 
-        let hash = parse_hash(&sha256).ok_or(CredentialsError::NoHash { line })?;
-        if self.entries.iter().any(|(known, _)| *known == hash) {
-            return Err(CredentialsError::SameToken { line });
-        }
-
-        // A name appears twice while its access token is rotated, but only with equal permissions.
-        let principal = self
-            .by_name
-            .entry(rights.name.clone())
-            .or_insert_with(|| Principal::with(rights.clone()));
-        if principal.rights() != Some(&rights) {
-            return Err(CredentialsError::OtherRights { line, name: rights.name });
-        }
-
-        self.entries.push((hash, principal.with_token(hash)));
-        Ok(())
+        let listing = self.backends.cluster.list_credentials(deadline);
+        Ok(by_deadline(deadline, FailureReason::Timeout, listing).await)
     }
-}
-
-/// Says what a rejected field has to be. The parser's own error may quote an access token.
-fn explain_field(path: &serde_path_to_error::Path) -> String {
-    let Some(field) = path.iter().next().map(ToString::to_string) else {
-        return "it must be an object with name and sha256, and with no field twice".to_owned();
-    };
-    match field.as_str() {
-        "name" => "name must be 1 to 128 visible ASCII characters".to_owned(),
-        "sha256" => "sha256 must be a string".to_owned(),
-        "read" | "write" | "read_groups" => format!("{field} must be a list of prefixes"),
-        "read_exact" | "write_exact" => format!("{field} must be a list of names"),
-        "admin" => "admin must be true or false".to_owned(),
-        _ => "the only fields are name, sha256, read, write, read_exact, write_exact, read_groups \
-              and admin"
-            .to_owned(),
-    }
-}
-
-fn parse_hash(hex: &str) -> Option<TokenHash> {
-    let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()?;
-    bytes.try_into().ok()
-}
-
-/// Hashes the access tokens and their permissions, regardless of the order of lines and prefixes.
-fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
-    let lines = entries.iter().filter_map(|(token, principal)| {
-        let Rights { name, read, write, read_exact, write_exact, read_groups, admin } =
-            principal.rights()?;
-        let mut prefixes = Vec::from([read, write].map(BTreeSet::from_iter));
-
-        // Servers of different releases compare their digests, so this encoding is frozen. That is
-        // why `read_groups` is left out if it is empty.
-        if !read_groups.is_empty() {
-            prefixes.push(BTreeSet::from_iter(read_groups));
-        }
-
-        let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
-        Some((token, name.as_str(), prefixes, exact, admin))
-    });
-    hash(&serde_json::to_vec(&BTreeSet::from_iter(lines)).expect("credentials are plain data"))
-}
-
-fn hash(token: &[u8]) -> TokenHash {
-    digest(&SHA256, token).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::credentials::create_credential;
 
     fn rights(name: &str, write: &str) -> Rights {
         Rights { write: vec![write.to_owned()], ..Rights::none(name.parse().unwrap()) }
@@ -336,8 +321,8 @@ mod tests {
             "other"
         );
         assert!(
-            credentials.find(b"").is_none()
-                && credentials.find(&team.token.as_bytes()[1..]).is_none()
+            credentials.find(b"").is_err()
+                && credentials.find(&team.token.as_bytes()[1..]).is_err()
         );
         assert_ne!(
             create_credential(&rights("team", "")).token,
@@ -356,57 +341,6 @@ mod tests {
     }
 
     #[test]
-    fn the_valid_lines_of_an_invalid_file_are_used_unless_there_are_none() {
-        let team = create_credential(&rights("team", "team/"));
-        let salvaged = Credentials::salvage(&format!("oops\n{}\n", team.line)).unwrap();
-        assert!(salvaged.find(team.token.as_bytes()).is_some());
-        assert!(Credentials::salvage("# the last token is gone").unwrap().entries.is_empty());
-        assert!(Credentials::salvage("another file").is_none());
-    }
-
-    #[test]
-    fn errors_name_the_line_and_never_quote_it() {
-        let line = |write| create_credential(&rights("team", write)).line;
-        let good = line("team/");
-        assert!(
-            Credentials::parse(&format!("{good}\n{}", line("team/"))).is_ok(),
-            "a token that is being changed"
-        );
-        let wider = line("");
-        for (text, expected) in [
-            ("", "no credential"),
-            ("# none", "no credential"),
-            (&format!("{good}\nquorate_secret"), "line 2: not a credential: this is an access"),
-            (r#"{"name":"a" "secret"}"#, "expected `,` or `}` at column 13"),
-            (r#""quorate_secret""#, "an object with name and sha256"),
-            (r#"{"name":"a","quorate_secret":1}"#, "the only fields are"),
-            (r#"{"name":"a","write":"quorate_secret"}"#, "write must be a list"),
-            (r#"{"name":"a","sha256":"quorate_secret"}"#, "line 1: sha256 must be 64"),
-            (&format!("{good}\n{good}"), "line 2: the same access token"),
-            (&format!("{good}\n{wider}"), "line 2: team is already listed"),
-        ] {
-            let error = Credentials::parse(text).err().unwrap().to_string();
-            assert!(error.contains(expected) && !error.contains("secret"), "{text}: {error}");
-        }
-    }
-
-    #[test]
-    fn appending_to_a_file_without_a_final_newline_revokes_nothing() {
-        let [old, new] = ["old", "new"].map(|name| create_credential(&rights(name, "")));
-        for appended in [
-            new.line.clone(),
-            format!("# a comment\n{}", new.line),
-            format!("\u{feff}{}", new.line),
-            format!("{}\n{}", new.token, new.line),
-        ] {
-            let credentials = Credentials::salvage(&format!("{}{appended}", old.line)).unwrap();
-            for token in [&old.token, &new.token] {
-                assert!(credentials.find(token.as_bytes()).is_some(), "{appended}");
-            }
-        }
-    }
-
-    #[test]
     fn a_rejection_names_the_star_in_a_prefix() {
         let team = create_credential(&rights("team", "team/*"));
         let credentials = Credentials::parse(&team.line).unwrap();
@@ -421,7 +355,7 @@ mod tests {
         let admin = Rights { admin: true, ..Rights::none("root".parse().unwrap()) };
         let all = [reader, rights("team", "team/"), rights("team", "team/"), admin];
         let lines = all.map(|rights| create_credential(&rights).line);
-        let writers = |len: usize| Credentials::parse(&lines[..len].join("\n")).unwrap().writers();
+        let writers = |len: usize| Credentials::parse(&lines[..len].join("\n")).unwrap().writers;
         assert_eq!([1, 2, 3, 4].map(writers), [0, 1, 1, 2]);
     }
 }

@@ -11,7 +11,7 @@
 //! order:
 //!
 //! - [`principal`]: clients and their permissions
-//! - [`credentials`]: credentials and their access tokens
+//! - [`credentials`]: the access tokens that this server accepts, and their changes
 //! - [`audit`]: the log of who did what
 //! - [`requests`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
@@ -35,13 +35,14 @@ mod visibility;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::Guard;
 use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
 pub use self::cluster::RelayedRequest;
-pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
-pub use self::principal::{Forbidden, Principal, Rights};
+pub use self::credentials::{Credentials, CurrentCredentials, Revocation, TokenError};
+pub use self::principal::{Forbidden, Principal};
 pub use self::requests::WriteOptions;
 pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
@@ -49,6 +50,7 @@ use crate::limits::OpenConnections;
 use crate::messages::Messaging;
 use crate::metrics::Meter;
 use crate::registry::Registry;
+use crate::trust::Trusted;
 
 /// The grace period after a request's deadline. The registry knows the deadline, and should report
 /// the outcome itself within this time.
@@ -70,8 +72,7 @@ pub struct Backends {
 /// fails, in which case nothing was applied. The inner one is the backend's result.
 pub struct Service {
     backends: Backends,
-    /// `None` if clients need no credential.
-    credentials: Option<CurrentCredentials>,
+    credentials: CurrentCredentials,
     /// The requests that were rejected for their access token, counted for the audit log.
     rejected: RejectedClients,
     /// The open connections of clients.
@@ -82,7 +83,8 @@ impl Service {
     /// Returns a service without credentials, which permits every request.
     pub fn new(backends: Backends) -> Self {
         let connections = OpenConnections::new(backends.meter.clone());
-        Self { backends, credentials: None, rejected: RejectedClients::default(), connections }
+        let credentials = Trusted::new(Credentials::default());
+        Self { backends, credentials, rejected: RejectedClients::default(), connections }
     }
 
     /// Takes over the connections that the node has accepted while it was starting.
@@ -94,27 +96,18 @@ impl Service {
         &self.connections
     }
 
-    /// Requires every client to present one of these credentials.
     pub fn with_credentials(self, credentials: CurrentCredentials) -> Self {
-        Self { credentials: Some(credentials), ..self }
+        Self { credentials, ..self }
     }
 
-    /// Returns the principal that may do everything, if this server has no credentials. Returns
-    /// `None` if clients have to authenticate.
-    pub fn anybody(&self) -> Option<Principal> {
-        self.credentials.is_none().then(Principal::anybody)
-    }
-
-    /// Returns the principal of an access token, or `None` if this server does not know the token.
-    pub fn authenticate(&self, token: &[u8]) -> Option<Principal> {
-        self.credentials.as_ref()?.load().find(token).cloned()
+    /// Returns the credentials as they are now.
+    pub fn credentials(&self) -> Guard<Arc<Credentials>> {
+        self.credentials.load()
     }
 
     /// Returns whether the client's access token has been revoked, or its permissions have changed.
     pub fn is_revoked(&self, caller: &Principal) -> bool {
-        self.credentials
-            .as_ref()
-            .is_some_and(|credentials| !credentials.load().still_accepts(caller))
+        !self.credentials().still_accepts(caller)
     }
 
     /// Returns a handle for waiting until [`Service::is_revoked`] is true.
@@ -144,24 +137,14 @@ impl Service {
 }
 
 /// The stand-in for a [`Service`] while the node waits for its cluster. It serves only metrics.
-#[derive(Default)]
 pub struct WaitingService {
-    meter: Meter,
-    credentials: Option<CurrentCredentials>,
+    pub meter: Meter,
+    pub credentials: CurrentCredentials,
 }
 
-impl WaitingService {
-    pub fn new(meter: Meter, credentials: Option<CurrentCredentials>) -> Self {
-        Self { meter, credentials }
-    }
-
-    /// Returns the meter, unless an access token is required and this one is missing or invalid.
-    pub fn meter(&self, token: Option<&[u8]>) -> Option<&Meter> {
-        let Some(credentials) = &self.credentials else { return Some(&self.meter) };
-
-        let token = token?;
-        let is_valid = credentials.load().find(token).is_some();
-        is_valid.then_some(&self.meter)
+impl Default for WaitingService {
+    fn default() -> Self {
+        Self { meter: Meter::default(), credentials: Trusted::new(Credentials::default()) }
     }
 }
 

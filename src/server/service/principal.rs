@@ -20,49 +20,16 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_api::{Action, CredentialBody, CredentialName, Name, Query};
+use quorate_api::{Action, CredentialBody, CredentialName, Name, Query, UnixMillis};
 
+use crate::credentials::{Rights, TokenHash};
 use crate::limits::{Tenant, Usage};
-
-/// The permissions of a credential. A prefix covers the names and the groups that begin with it;
-/// the empty one covers all.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
-    pub name: CredentialName,
-    /// Prefixes that may be read.
-    pub read: Vec<String>,
-    /// Prefixes that may be written, and therefore also read.
-    pub write: Vec<String>,
-    /// Exact keys that may be read. Each covers only the name and the group that equal it, and
-    /// never an operation on a prefix.
-    pub read_exact: Vec<Name>,
-    /// Exact keys that may be written, and therefore also read.
-    pub write_exact: Vec<Name>,
-    /// Prefixes under which groups may be read, but neither names nor messages.
-    pub read_groups: Vec<String>,
-    /// May read and write everything, revoke any lease, change the cluster, and inject faults.
-    pub admin: bool,
-}
-
-impl Rights {
-    /// Returns a credential without any permission.
-    pub fn none(name: CredentialName) -> Self {
-        Self {
-            name,
-            read: Vec::new(),
-            write: Vec::new(),
-            read_exact: Vec::new(),
-            write_exact: Vec::new(),
-            read_groups: Vec::new(),
-            admin: false,
-        }
-    }
-}
 
 /// The sender of a request: its credential and its source address.
 ///
-/// A principal's permissions never change. A stream that outlives a change of the credentials file
+/// A principal's permissions never change. A stream that outlives a change of the credentials
 /// therefore has to watch for its [`Revocation`](super::Revocation).
 #[derive(Clone, Debug)]
 pub struct Principal {
@@ -84,15 +51,16 @@ enum Identity {
 /// An access token's permissions, and the resources that all requests of its credential have taken.
 #[derive(Debug)]
 struct Account {
-    rights: Rights,
+    rights: Arc<Rights>,
     /// `None` for a server's only credential, which need not share the limits with others.
     usage: Option<Arc<Usage>>,
     /// `None` for a principal that was created in-process.
     token: Option<TokenHash>,
+    expires_at: Option<UnixMillis>,
+    /// The time of the token's latest use in whole seconds, or 0. Later accounts of the same token
+    /// share it.
+    last_use: Arc<AtomicU64>,
 }
-
-/// The SHA-256 hash of an access token. A server stores no access token itself.
-pub(super) type TokenHash = [u8; 32];
 
 /// The error for a request that the client is not permitted to make. Nothing was applied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +69,7 @@ pub struct Forbidden(String);
 
 impl Principal {
     /// Returns the principal for a server without credentials, which may do everything.
-    pub(super) fn anybody() -> Self {
+    pub fn anybody() -> Self {
         Self { identity: Identity::Unrestricted, address: None }
     }
 
@@ -112,27 +80,62 @@ impl Principal {
 
     /// Creates a principal with these permissions, no access token, and a usage of its own.
     pub fn with(rights: Rights) -> Self {
-        Self::authenticated(Account { rights, usage: Some(Arc::default()), token: None })
+        Self::authenticated(Account {
+            rights: Arc::new(rights),
+            usage: Some(Arc::default()),
+            token: None,
+            expires_at: None,
+            last_use: Arc::default(),
+        })
+    }
+
+    /// Creates the principal of an access token. It continues the last use of the `previous` one.
+    pub(super) fn of_token(
+        token: TokenHash,
+        rights: Arc<Rights>,
+        expires_at: Option<UnixMillis>,
+        usage: Option<Arc<Usage>>,
+        previous: Option<&Self>,
+    ) -> Self {
+        let last_use = previous.and_then(Self::account).map(|account| account.last_use.clone());
+        let last_use = last_use.unwrap_or_default();
+        Self::authenticated(Account { rights, usage, token: Some(token), expires_at, last_use })
     }
 
     fn authenticated(account: Account) -> Self {
         Self { identity: Identity::Authenticated(Arc::new(account)), address: None }
     }
 
-    /// Returns a copy that is tied to an access token. The copy shares this principal's usage.
-    pub(super) fn with_token(&self, token: TokenHash) -> Self {
-        let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
-        Self::authenticated(Account {
-            rights: rights.clone(),
-            usage: usage.clone(),
-            token: Some(token),
-        })
+    pub(super) fn expires_at(&self) -> Option<UnixMillis> {
+        self.account()?.expires_at
     }
 
-    /// Returns a copy without usage tracking, for a server's only credential.
-    pub(super) fn without_usage(&self) -> Self {
-        let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
-        Self::authenticated(Account { rights: rights.clone(), usage: None, token: *token })
+    /// Returns whether both principals have the same permissions and the same expiry.
+    pub(super) fn has_terms_of(&self, other: &Self) -> bool {
+        let rights = [self, other].map(|caller| caller.account().map(|account| &account.rights));
+        rights[0] == rights[1] && self.expires_at() == other.expires_at()
+    }
+
+    pub(super) fn record_use(&self, now: UnixMillis) {
+        // Most requests only read the time, so that processors do not contend for it.
+        let seconds = now.0 / 1_000;
+        if let Some(account) = self.account()
+            && account.last_use.load(Ordering::Relaxed) != seconds
+        {
+            account.last_use.store(seconds, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the latest use of the access token. A stream is authenticated only when it opens,
+    /// but holds a clone of this principal or of an earlier one, and then the token is in use now.
+    pub(super) fn last_use(&self, now: UnixMillis) -> Option<UnixMillis> {
+        let Identity::Authenticated(account) = &self.identity else { return None };
+        let is_in_use = Arc::strong_count(account) > 1 || Arc::strong_count(&account.last_use) > 1;
+        match account.last_use.load(Ordering::Relaxed) {
+            0 => None,
+            _ if is_in_use => Some(UnixMillis(now.0 / 1_000 * 1_000)),
+            seconds => Some(UnixMillis(seconds * 1_000)),
+        }
     }
 
     /// Returns this principal with the address from which the request came.
@@ -155,6 +158,11 @@ impl Principal {
             || self.rights().is_some_and(|rights| rights.admin)
     }
 
+    /// Returns whether the client may read everything, including the leases of others.
+    pub fn may_inspect(&self) -> bool {
+        self.is_admin() || self.rights().is_some_and(|rights| rights.inspect)
+    }
+
     /// Returns the resources that the client's credential has taken, if it competes with others.
     pub fn usage(&self) -> Option<Arc<Usage>> {
         self.account()?.usage.clone()
@@ -169,7 +177,7 @@ impl Principal {
     }
 
     pub(super) fn rights(&self) -> Option<&Rights> {
-        self.account().map(|account| &account.rights)
+        self.account().map(|account| &*account.rights)
     }
 
     fn account(&self) -> Option<&Account> {
@@ -224,6 +232,7 @@ impl Principal {
 
         // The empty prefix covers everything, and so describes an admin.
         let (read, write) = match self.rights() {
+            Some(rights) if rights.inspect && !admin => (vec![String::new()], rights.write.clone()),
             Some(rights) if !admin => {
                 (self.readable_prefixes().map(str::to_owned).collect(), rights.write.clone())
             }
@@ -239,7 +248,7 @@ impl Principal {
     /// Returns whether the client may read the name and the group with this key, and their
     /// messages.
     pub(super) fn may_read(&self, key: &str) -> bool {
-        self.is_admin()
+        self.may_inspect()
             || self.readable_prefixes().any(|prefix| key.starts_with(prefix))
             || self.readable_exact().any(|exact| exact == key)
     }
@@ -311,6 +320,21 @@ impl Principal {
             return Ok(());
         }
         Err(Forbidden(format!("{action}; use the access token of an admin")))
+    }
+
+    /// Rejects a client that may not read everything. `action` completes "this credential may not".
+    pub(super) fn check_inspector(&self, action: &str) -> Result<(), Forbidden> {
+        if self.may_inspect() {
+            return Ok(());
+        }
+        Err(Forbidden(format!("{action}; use a credential with --inspect or --admin")))
+    }
+
+    pub(super) fn check_backup(&self) -> Result<(), Forbidden> {
+        if self.is_admin() || self.rights().is_some_and(|rights| rights.backup) {
+            return Ok(());
+        }
+        Err(Forbidden("take a backup; use a credential with --backup or --admin".to_owned()))
     }
 
     /// Checks the permission for a command's name or group. The registry checks lease ownership,

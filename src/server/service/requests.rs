@@ -172,14 +172,14 @@ impl Service {
     ) -> Result<Result<Reply<QueryResult>, QueryFailure>, Forbidden> {
         caller.check_query(&query)?;
 
-        // Only an admin may choose whose leases to list. Other clients get their own.
+        // Only a client that sees all leases may choose whose to list. The others get their own.
         if let Query::Leases { of, .. } = &mut query
-            && let Some(own) = caller.lease_scope()?
+            && !caller.may_inspect()
         {
-            *of = Some(own);
+            *of = caller.name();
         }
 
-        let querying = if caller.is_admin() {
+        let querying = if caller.may_inspect() {
             self.registry(mode).query(query, options)
         } else {
             Box::pin(visibility::query(self.registry(mode), query, options, caller))

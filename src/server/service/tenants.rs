@@ -21,13 +21,13 @@ use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
 const REVOKE_LEN_MAX: usize = 250;
 
 impl Service {
-    /// Returns who uses the registries. Only admins may ask, because it names other tenants.
+    /// Returns who uses the registries. That names other tenants, so the client must see all.
     pub async fn usage(
         &self,
         caller: &Principal,
         deadline: Instant,
     ) -> Result<Result<UsageBody, FailureReason>, Forbidden> {
-        caller.check_admin("see the usage of all tenants")?;
+        caller.check_inspector("see the usage of all tenants")?;
 
         let cluster = &self.backends.cluster;
         let collecting = async {

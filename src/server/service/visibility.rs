@@ -135,7 +135,7 @@ fn filter_lease_status(result: &mut QueryResult, caller: &Principal) {
 /// Returns whether an event is a change set of which the client may see everything.
 fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
     let WatchEvent::Change(set) = event else { return false };
-    caller.is_admin()
+    caller.may_inspect()
         || visible_changes(set, caller).is_some_and(|visible| Arc::ptr_eq(&visible, set))
 }
 
@@ -147,7 +147,7 @@ fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<Chang
 
 /// Returns the part of a watch's event that the client may see, if there is any.
 fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent> {
-    if caller.is_admin() {
+    if caller.may_inspect() {
         return Some(event);
     }
 

@@ -21,7 +21,7 @@ use test_support::own_process::in_process;
 use test_support::temporary;
 
 /// Runs this test in a process with its own mount namespace. Returns true in that process.
-fn in_own_mounts(test: &str) -> bool {
+pub fn in_own_mounts(test: &str) -> bool {
     if let Some(reason) = disk::missing() {
         eprintln!("skipped: {reason}");
         return false;

@@ -47,7 +47,7 @@ use self::cgroups::ConfinedNodes;
 const SOON: Duration = Duration::from_secs(5);
 /// The member that lies.
 const LIAR: NodeId = 4;
-const PURPOSES: [Purpose; 10] = [
+const PURPOSES: [Purpose; 11] = [
     Purpose::Replication,
     Purpose::Heartbeat,
     Purpose::Election,
@@ -58,6 +58,7 @@ const PURPOSES: [Purpose; 10] = [
     Purpose::Messages,
     Purpose::Probe,
     Purpose::Relay,
+    Purpose::Credentials,
 ];
 
 /// Reads a setting of this test from the environment.
@@ -339,7 +340,8 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
         | Purpose::Messages
         | Purpose::Probe
         | Purpose::Bootstrap
-        | Purpose::Relay => true,
+        | Purpose::Relay
+        | Purpose::Credentials => true,
     }
 }
 

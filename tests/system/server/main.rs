@@ -14,6 +14,7 @@ mod changes;
 mod cli;
 mod cli_streams;
 mod client;
+mod cluster_credentials;
 mod cluster_id;
 mod connections;
 #[cfg(target_os = "linux")]

@@ -6,16 +6,18 @@ use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus,
-    FailureReason, Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome,
-    PeerState, Provenance, Query, QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus,
-    Rejection, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
+    Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
+    CredentialChangeBody, CredentialsBody, DiskStatus, FailureReason, Faults, Holder, InboxMessage,
+    KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query, QueryResult,
+    Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Role, Token,
+    UnixMillis, WatchMessage, WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::credentials::{CredentialChange, CredentialRejection};
 use crate::http::{HttpApi, HttpConfig, ServeOptions, router, serve_with};
 use crate::limits::Budget;
 use crate::messages::{InboxQueue, InboxReader, Messaging};
@@ -366,6 +368,19 @@ impl Cluster for FixedCluster {
         }
     }
 
+    async fn change_credentials(
+        &self,
+        _: CredentialChange,
+        _: Box<dyn FnOnce() -> bool + Send>,
+        _: Instant,
+    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure> {
+        Ok(Ok(CredentialChangeBody::default()))
+    }
+
+    async fn list_credentials(&self, _: Instant) -> Result<CredentialsBody, FailureReason> {
+        Ok(CredentialsBody { uses_since: "1970-01-01T00:00:00Z".to_owned(), ..Default::default() })
+    }
+
     async fn backup(&self, _: Instant) -> Result<Backup, FailureReason> {
         let (sender, pieces) = mpsc::channel(2);
         for piece in ["the ", "table"] {
@@ -509,6 +524,8 @@ pub fn with_credentials(state: HttpConfig, credentials: Arc<Trusted<Credentials>
 pub fn valid_body(method: &str, path: &str) -> &'static str {
     match (method, path) {
         (_, "/v1/cluster/transfer-leader") => r#"{"to":2}"#,
+        ("POST", "/v1/credentials") => r#"{"tokens":[{"name":"a"}]}"#,
+        ("PUT", "/v1/credentials/{credential}") => r#"{"read":["a"]}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
         (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
         ("POST", "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,

@@ -54,6 +54,7 @@ fn the_handshake_has_its_golden_bytes() {
         Probe => Purpose::Probe,
         Bootstrap => Purpose::Bootstrap,
         Relay => Purpose::Relay,
+        Credentials => Purpose::Credentials,
     }));
 
     // The request to a seed, and each of its responses.

@@ -25,6 +25,7 @@ use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{FailureReason, injected};
 use tokio::time::Instant;
 
+use super::admission::rejected;
 use super::batcher::{BatchLimits, Batcher, until_deadline};
 use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
@@ -173,7 +174,9 @@ pub async fn propose_internal(
 ) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
     let version = version_of(raft.server_metrics().borrow_watched().membership_config.nodes());
-    let proposal = Proposal::encode(log_command, version).expect("internal steps are short");
+    let Some(proposal) = Proposal::encode(log_command, version) else {
+        return Err(rejected("the change is too long for the log: make it in parts"));
+    };
 
     // openraft compares the term when it appends the entry. A check here could be outdated by then.
     let (responder, done) = ProgressResponder::complete_only();

@@ -38,6 +38,8 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
 use charges::{Charges, with_overhead};
 use groups::Groups;
 use lease_commands::Release;
@@ -50,6 +52,7 @@ use quorate_api::{
 use serde::{Deserialize, Serialize};
 
 use super::log_command::{CommandResult, LogCommand, Write};
+use crate::credentials::ClusterCredentials;
 
 pub use charges::GROWTH_FACTOR_MAX;
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
@@ -89,6 +92,9 @@ pub struct Table {
     leases: Leases,
     /// The memory use of each credential, which is derived from the other fields.
     charges: Charges,
+    /// They have limits of their own, so a full table admits a revocation. Their changes add no
+    /// revision.
+    credentials: Arc<ClusterCredentials>,
 }
 
 /// The stored form of an entry, without its key and its owner.
@@ -158,6 +164,10 @@ impl Table {
         self.revision
     }
 
+    pub fn credentials(&self) -> &Arc<ClusterCredentials> {
+        &self.credentials
+    }
+
     pub fn names_len(&self) -> u64 {
         self.names.len() as u64
     }
@@ -187,8 +197,8 @@ impl Table {
         self.revision = revision;
     }
 
-    /// Applies one log command, and returns the results of its client commands in order. `Expire`
-    /// and `Release` have no results.
+    /// Applies one log command, and returns the results of its client commands in order. Only
+    /// `Writes` has results.
     pub fn apply_log_command(
         &mut self,
         log_command: &LogCommand,
@@ -219,6 +229,10 @@ impl Table {
             }
             LogCommand::Release { lease, entries_max } => {
                 self.release_entries(*lease, *entries_max, events);
+            }
+            LogCommand::Credentials(edits) => {
+                let credentials = Arc::make_mut(&mut self.credentials);
+                edits.iter().for_each(|edit| credentials.apply(edit.clone()));
             }
         }
 

@@ -12,6 +12,7 @@ use super::groups::Groups;
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
 use super::packed::PackedBuilder;
 use super::{Grant, Table};
+use crate::credentials::ClusterCredentials;
 
 /// One map of the table.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +93,8 @@ impl Table {
     #[cfg(any(test, feature = "injected-bugs"))]
     pub fn rebuilt(&self, revision: u64, change: impl FnMut(Row) -> Option<Row>) -> Self {
         let rows = Section::ALL.into_iter().flat_map(|section| self.rows(section));
-        let mut copy = TableBuilder::default();
+        let credentials = ClusterCredentials::clone(&self.credentials);
+        let mut copy = TableBuilder { credentials, ..TableBuilder::default() };
         for row in rows.filter_map(change) {
             copy.push(row).expect("the rows are in order");
         }
@@ -136,6 +138,7 @@ pub struct TableBuilder {
     ended: PackedBuilder<LeaseId, u64>,
     ended_at: PackedBuilder<u64, LeaseId>,
     ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
+    pub credentials: ClusterCredentials,
 }
 
 impl TableBuilder {
@@ -196,6 +199,7 @@ impl TableBuilder {
                 ending: EndingLeases(self.ending.finish()),
             },
             charges: Charges::default(),
+            credentials: self.credentials.into(),
         };
         Table { charges: table.recompute_charges(), ..table }
     }

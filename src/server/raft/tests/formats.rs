@@ -22,6 +22,7 @@ use test_kit::golden::Golden;
 use test_kit::{text, variants};
 
 use crate::cluster::{ClusterMember, MembershipOutcome, MembershipRejection};
+use crate::credentials::{CredentialEdit, IssuedToken, Rights, TokenHash};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::formats::v3::types::{Freeze, Frozen, Thaw};
 use crate::raft::formats::{v3, v4};
@@ -33,6 +34,8 @@ use crate::raft::replication::message::{
 use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
+use crate::raft::storage::snapshot_format::{self, SnapshotContent};
+use crate::raft::table::Events;
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::registry::{CommandFailure, KeepAlive};
@@ -221,6 +224,54 @@ fn conditions() -> Vec<(&'static str, Condition)> {
     })
 }
 
+/// Returns an edit of each kind, after which a credential has a valid and a revoked access token.
+fn credential_edits() -> Vec<CredentialEdit> {
+    let rights = Rights {
+        read: vec!["r".into()],
+        write: vec!["w".into()],
+        read_exact: vec![text("re")],
+        write_exact: vec![text("we")],
+        read_groups: vec!["g".into()],
+        backup: true,
+        ..Rights::none(text("team"))
+    };
+    let token = IssuedToken {
+        name: text("team"),
+        created_at: UnixMillis(7),
+        expires_at: Some(UnixMillis(300)),
+    };
+    let edits = variants!(CredentialEdit {
+        Generation => CredentialEdit::Generation(9),
+        Define => CredentialEdit::Define(rights.into()),
+        Forget => CredentialEdit::Forget(text("gone")),
+        Issue => CredentialEdit::Issue(TokenHash([1; 32]), token),
+        Revoke => CredentialEdit::Revoke(TokenHash([2; 32])),
+        Discard => CredentialEdit::Discard(TokenHash([3; 32])),
+    });
+    edits.into_iter().map(|(_, edit)| edit).collect()
+}
+
+#[test]
+fn credentials_have_their_golden_bytes_in_a_snapshot_and_in_a_servers_copy() {
+    let mut content = SnapshotContent::default();
+    let edits = LogCommand::Credentials(credential_edits());
+    content.table.apply_log_command(&edits, &mut Events::default());
+    let credentials = content.table.credentials();
+
+    let snapshot = snapshot_format::encode_to_vec(&content, v4::VERSION);
+    let copy = v4::credentials::encode_copy(credentials);
+    for len in 0..copy.len() {
+        assert!(v4::credentials::decode_copy(&copy[..len]).is_err(), "cut at {len}");
+    }
+
+    let mut golden = Golden::new("cp/credentials", "cluster version", v4::VERSION);
+    let stored = golden.bytes("a snapshot", &snapshot);
+    assert_eq!(snapshot_format::decode_slice(&stored).unwrap(), content);
+    let stored = golden.bytes("a copy", &copy);
+    assert_eq!(v4::credentials::decode_copy(&stored).unwrap(), **credentials);
+    golden.check();
+}
+
 #[test]
 fn steps_of_version_4_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/step", "cluster version", v4::log::FORMAT);
@@ -229,6 +280,7 @@ fn steps_of_version_4_have_their_golden_bytes() {
         Writes => LogCommand::Writes(vec![with_epoch(join("m", Some("w1"))), batch]),
         Expire => LogCommand::Expire { leases: vec![5, 300] },
         Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
+        Credentials => LogCommand::Credentials(credential_edits()),
     });
     steps.push(("a large revocation", revoke_later("w1", Some("team"))));
 

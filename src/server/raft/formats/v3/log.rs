@@ -72,6 +72,7 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
         }
         LogCommand::Expire { leases } => LogCommandV3::Expire { leases },
         LogCommand::Release { lease, entries_max } => LogCommandV3::Release { lease, entries_max },
+        LogCommand::Credentials(_) => unreachable!("credentials need version 4"),
     };
 
     bytes.push(FORMAT);

@@ -12,6 +12,7 @@
 use minicbor::{Decode, Decoder, Encode};
 use quorate_api::{Action, Command, Condition, LeaseEpoch, Revision, Token, UnixMillis};
 
+use super::credentials::EditRecord;
 use super::{
     VERSION, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
 };
@@ -81,6 +82,8 @@ enum LogRecord<'a> {
         #[n(1)]
         entries_max: u64,
     },
+    #[n(3)]
+    Credentials(#[n(0)] Vec<EditRecord>),
 }
 
 #[derive(Encode, Decode)]
@@ -202,6 +205,9 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
         &LogCommand::Release { lease, entries_max } => {
             append(&LogRecord::Release { lease, entries_max }, bytes);
         }
+        LogCommand::Credentials(edits) => {
+            append(&LogRecord::Credentials(edits.iter().cloned().map(Into::into).collect()), bytes);
+        }
     }
 }
 
@@ -263,7 +269,11 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
             LogRecord::Release { lease, entries_max } if is_only_record => {
                 return Ok(LogCommand::Release { lease, entries_max });
             }
-            LogRecord::Expire { .. } | LogRecord::Release { .. } => {
+            LogRecord::Credentials(edits) if is_only_record => {
+                let edits = edits.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
+                return Ok(LogCommand::Credentials(edits));
+            }
+            LogRecord::Expire { .. } | LogRecord::Release { .. } | LogRecord::Credentials(_) => {
                 return Err(Damage("it merges records that are not writes".to_owned()));
             }
         }

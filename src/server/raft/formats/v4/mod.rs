@@ -10,7 +10,9 @@
 //! - [`log`]: log commands
 //! - [`results`]: the results of commands, which the leader sends to a follower
 //! - [`snapshot`]: the table
+//! - [`credentials`]: the edits of credentials, which the log and the table contain
 
+pub mod credentials;
 pub mod log;
 pub mod results;
 pub mod snapshot;

@@ -6,7 +6,9 @@ use std::io;
 use minicbor::{Decode, Decoder, Encode};
 use quorate_api::UnixMillis;
 
+use super::credentials::EditRecord;
 use super::{append, meta_of, meta_text, optional_text, text};
+use crate::credentials::CredentialEdit;
 use crate::raft::formats::Damage;
 use crate::raft::formats::pieces::{PieceReader, PieceWriter};
 use crate::raft::storage::snapshot_format::SnapshotContent;
@@ -16,7 +18,8 @@ use crate::raft::types::RemovedNodes;
 /// The first byte of a snapshot.
 pub const FORMAT: u8 = 7;
 
-/// A [`Row`], or the end. The `key` of a binding is a group if it has a `member`, and else a name.
+/// A [`Row`], a part of the credentials, or the end. The `key` of a binding is a group if it has a
+/// `member`, and else a name.
 #[derive(Encode, Decode)]
 #[cbor(flat)]
 enum RowRecord<'a> {
@@ -108,6 +111,8 @@ enum RowRecord<'a> {
         #[n(2)]
         is_revoked: bool,
     },
+    #[n(10)]
+    Credentials(#[n(0)] EditRecord),
 }
 
 #[derive(Encode, Decode)]
@@ -133,6 +138,9 @@ pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result
     for row in Section::ALL.into_iter().flat_map(|section| table.rows(section)) {
         output.write(|bytes| append(&RowRecord::from(&row), bytes))?;
     }
+    for edit in table.credentials().edits() {
+        output.write(|bytes| append(&RowRecord::Credentials(edit.into()), bytes))?;
+    }
 
     let end = RowRecord::End { revision: table.revision(), removed: removed.clone() };
     output.write(|bytes| append(&end, bytes))
@@ -155,6 +163,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
 
         match item {
             Item::Row(row) => table.push(row)?,
+            Item::Credentials(edit) => table.credentials.apply(edit),
             Item::End { revision, removed } => {
                 return Ok(SnapshotContent { table: table.finish(revision), removed });
             }
@@ -165,6 +174,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
 /// A record that no longer borrows from the input.
 enum Item {
     Row(Row),
+    Credentials(CredentialEdit),
     End { revision: u64, removed: RemovedNodes },
 }
 
@@ -214,6 +224,7 @@ impl TryFrom<RowRecord<'_>> for Item {
     fn try_from(record: RowRecord) -> Result<Self, Damage> {
         let row = match record {
             RowRecord::End { revision, removed } => return Ok(Self::End { revision, removed }),
+            RowRecord::Credentials(edit) => return Ok(Self::Credentials(edit.try_into()?)),
             RowRecord::Name { name, owner, grant } => {
                 Row::Name(text(name)?, text(owner)?, grant.try_into()?)
             }

@@ -162,7 +162,7 @@ impl OwnEntry {
     }
 
     pub fn is_from_clients(&self) -> bool {
-        !matches!(self.command, None | Some(LogCommand::Expire { .. } | LogCommand::Release { .. }))
+        matches!(self.command, Some(LogCommand::Writes(_)))
     }
 }
 

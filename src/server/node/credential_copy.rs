@@ -1,0 +1,210 @@
+//! A node's own copy of the cluster's credentials, in memory and in its data directory.
+//!
+//! The `cp` table cannot serve as that copy. A restart takes it back to the last snapshot, and only
+//! a quorum can bring it forward again, whereas `ap` has to check access tokens without a quorum.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::directory::CREDENTIALS_COPY;
+use super::security::CredentialFiles;
+use crate::credentials::{ClusterCredentials, CredentialsFile};
+use crate::env::Env;
+use crate::raft::formats::v4::credentials::{decode_copy, encode_copy};
+use crate::service::{Credentials, CurrentCredentials};
+use crate::trust::Trusted;
+
+/// The time after which a failed write of the file is repeated.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
+const STARTING: &str = "this server is catching up with the cluster's credentials";
+const BEHIND: &str = "this server lacks a change of the cluster's credentials: check its disk, and \
+    its link to the leader";
+const NO_TOKENS: &str = "this server requires access tokens, but its cluster has none yet: run \
+    `quorate credential import` at a server that has them in its --credentials file";
+
+/// The credentials that a node knows, from which it derives [`Credentials`] (protocol T16).
+///
+/// - The copy never goes back, in memory or on the disk.
+/// - The file exists only if the node has caught up at some time. A new node replays old
+///   generations, which must not count as a copy after a crash.
+/// - A change is in effect before it is durable, and is confirmed only once it is durable.
+pub struct CredentialCopy {
+    pub current: CurrentCredentials,
+    /// The generation in the file, or `None` if there is no file.
+    pub durable: watch::Sender<Option<u64>>,
+    cluster: watch::Sender<Arc<ClusterCredentials>>,
+    /// Locked while `current` is replaced, so that no older value replaces a newer one.
+    doubts: Mutex<Doubts>,
+    files: CredentialFiles,
+    env: Env,
+    path: PathBuf,
+}
+
+/// The reasons why the copy may be out of date.
+#[derive(Default)]
+struct Doubts {
+    has_started: bool,
+    /// A generation that the other servers have had for some time.
+    overdue_generation: u64,
+}
+
+impl CredentialCopy {
+    /// Reads the copy in a data directory. A node whose copy is unreadable has none.
+    pub async fn open(env: &Env, data: &Path, files: CredentialFiles) -> Arc<Self> {
+        let path = data.join(CREDENTIALS_COPY);
+        let disk = env.disk.clone();
+        let file = path.clone();
+        let reading =
+            env.spawn_blocking(move || decode_copy(&disk.read(&file)?).map_err(io::Error::other));
+        let stored = reading.await.flatten().inspect_err(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(
+                    "cannot read {} ({error}), so this server serves once it reaches a quorum",
+                    path.display()
+                );
+            }
+        });
+
+        let copy = Arc::new(Self {
+            current: Trusted::new(Credentials::none(env.clock.clone())),
+            durable: watch::Sender::new(stored.as_ref().ok().map(|stored| stored.generation)),
+            cluster: watch::Sender::new(Arc::new(stored.unwrap_or_default())),
+            doubts: Mutex::default(),
+            files,
+            env: env.clone(),
+            path,
+        });
+        copy.publish(copy.lock_doubts());
+        copy
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.cluster.borrow().generation
+    }
+
+    pub fn are_required(&self) -> bool {
+        self.current.load().are_required
+    }
+
+    /// Returns the credentials that a cluster without any should get.
+    pub fn initial(&self) -> Arc<CredentialsFile> {
+        self.files.initial.as_ref().map(|file| file.load().clone()).unwrap_or_default()
+    }
+
+    /// Puts these credentials into effect, unless the copy is as new.
+    pub fn adopt(&self, cluster: Arc<ClusterCredentials>) {
+        let doubts = self.lock_doubts();
+        if cluster.generation > self.generation() {
+            self.cluster.send_replace(cluster);
+            self.publish(doubts);
+        }
+    }
+
+    /// Serves no client until the copy has this generation.
+    pub fn require_generation(&self, generation: u64) {
+        let mut doubts = self.lock_doubts();
+        let was_behind = doubts.overdue_generation > self.generation();
+        let is_behind = generation > self.generation();
+
+        doubts.overdue_generation = generation;
+        if is_behind != was_behind {
+            if is_behind {
+                tracing::warn!("this server serves no client, because {BEHIND}");
+            }
+            self.publish(doubts);
+        }
+    }
+
+    pub fn finish_start(&self) {
+        let mut doubts = self.lock_doubts();
+        doubts.has_started = true;
+        self.publish(doubts);
+    }
+
+    /// Replaces the credentials that requests see.
+    fn publish(&self, doubts: MutexGuard<Doubts>) {
+        let cluster = self.cluster.borrow().clone();
+        let CredentialFiles { own, initial } = &self.files;
+        let is_replicated = cluster.generation != 0;
+
+        let sources = [own.as_ref(), if is_replicated { None } else { initial.as_ref() }];
+        let files = Vec::from_iter(sources.into_iter().flatten().map(|file| file.load().clone()));
+        let mut next =
+            self.current.load().rebuilt(&cluster, &Vec::from_iter(files.iter().map(Arc::as_ref)));
+
+        next.unavailable = if !doubts.has_started && (is_replicated || initial.is_some()) {
+            Some(STARTING)
+        } else if doubts.overdue_generation > cluster.generation {
+            Some(BEHIND)
+        } else if own.is_none() && next.are_required && next.is_empty() {
+            Some(NO_TOKENS)
+        } else {
+            None
+        };
+        self.current.replace(next);
+    }
+
+    /// Follows the reloads of both files, until the task is aborted.
+    pub async fn follow_files(self: Arc<Self>) {
+        let follow = async |file: &Option<Arc<Trusted<CredentialsFile>>>| {
+            let Some(file) = file else { return };
+            loop {
+                let seen = file.load().clone();
+                self.publish(self.lock_doubts());
+                file.replaced(&seen).await;
+            }
+        };
+        tokio::join!(biased; follow(&self.files.own), follow(&self.files.initial));
+    }
+
+    /// Writes each generation to the file, until the task is aborted.
+    pub async fn write_changes(self: Arc<Self>) {
+        let mut cluster = self.cluster.subscribe();
+        let mut has_warned = false;
+        loop {
+            if let Err(error) = self.write().await {
+                if !has_warned {
+                    tracing::warn!("cannot write {}: {error}; trying again", self.path.display());
+                }
+                has_warned = true;
+                sleep(RETRY_PERIOD).await;
+            } else {
+                has_warned = false;
+                let _ = cluster.changed().await;
+            }
+        }
+    }
+
+    /// Makes the copy durable, unless it is. Only one task may call this at a time.
+    pub async fn write(&self) -> io::Result<()> {
+        let cluster = self.cluster.borrow().clone();
+        let generation = cluster.generation;
+        if *self.durable.borrow() == Some(generation) {
+            return Ok(());
+        }
+
+        let disk = self.env.disk.clone();
+        let path = self.path.clone();
+        let writing = self.env.spawn_blocking(move || {
+            // A restart must not bring the outdated copy back. Deleting works on a full disk.
+            disk.replace(&path, &encode_copy(&cluster)).inspect_err(|_| {
+                let directory = path.parent().unwrap_or(&path);
+                let _ = disk.remove(&path).and_then(|()| disk.sync_directory(directory));
+            })
+        });
+
+        let written = writing.await.flatten();
+        self.durable.send_replace(written.is_ok().then_some(generation));
+        written
+    }
+
+    fn lock_doubts(&self) -> MutexGuard<'_, Doubts> {
+        self.doubts.lock().expect("no panic while held")
+    }
+}

@@ -1,0 +1,352 @@
+//! The credentials that a cluster keeps, through the commands and real servers.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use quorate_referee::internals::systems::NodeDisk;
+use quorate_server::{Rights, TokenHash, create_credential};
+use serde_json::{Value, json};
+use test_support::nodes::{Nodes, free_port, quorate, quorate_path, stderr};
+use test_support::until;
+
+const AP: &str = "GET /v1/ap/names";
+
+/// Three servers, and the access token of their admin.
+struct Secured {
+    nodes: Nodes,
+    admin: String,
+}
+
+/// Returns an access token, and its line for a file.
+fn line(name: &str, admin: bool) -> (String, String) {
+    let write = vec![format!("{name}/")];
+    let made = create_credential(&Rights { write, admin, ..Rights::none(name.parse().unwrap()) });
+    (made.token, made.line)
+}
+
+fn id(token: &str) -> String {
+    TokenHash::of(token.as_bytes()).id()
+}
+
+fn stdout(output: &Output) -> String {
+    assert!(output.status.success(), "{}", stderr(output));
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+fn unstarted(count: usize) -> Nodes {
+    let ports = (0..count).map(|_| (free_port(), free_port())).collect();
+    Nodes::unstarted("127.0.0.1", ports, &["--enable-faults"])
+}
+
+impl Secured {
+    /// Starts servers that all have these lines, and an admin's, in the file of this flag.
+    fn start(mut nodes: Nodes, flag: &str, lines: &[&str]) -> Self {
+        let (admin, admin_line) = line("admin", true);
+        let file = nodes.dir.path().join("credentials");
+        fs::write(&file, [lines, &[&admin_line]].concat().join("\n")).unwrap();
+        nodes.extra.push(format!("{flag}={}", file.display()));
+
+        (0..nodes.ports.len()).for_each(|at| nodes.restart(at));
+        (0..nodes.ports.len()).for_each(|at| nodes.wait_ready(at));
+        Self { nodes, admin }
+    }
+
+    /// Starts servers whose flags no longer mention credentials when they restart.
+    fn with_initial_admin(nodes: Nodes) -> Self {
+        let mut cluster = Self::start(nodes, "--initial-credentials", &[]);
+        until("the admin is imported", || cluster.list()["credentials"][0]["name"] == "admin");
+        cluster.nodes.extra.pop();
+        cluster
+    }
+
+    fn run_as(&self, token: &str, args: &str) -> Output {
+        let file = self.nodes.dir.path().join("token");
+        fs::write(&file, token).unwrap();
+        let endpoints = self.nodes.ports.iter().map(|(http, _)| format!("127.0.0.1:{http}"));
+        let mut command = Command::new(quorate_path());
+        command.args(args.split(' ')).current_dir(self.nodes.dir.path());
+        command.env("QUORATE_ENDPOINTS", Vec::from_iter(endpoints).join(","));
+        command.env("QUORATE_CREDENTIAL_FILE", file).output().unwrap()
+    }
+
+    fn run(&self, args: &str) -> Output {
+        self.run_as(&self.admin, args)
+    }
+
+    fn create(&self, args: &str) -> String {
+        stdout(&self.run(&format!("credential create {args}")))
+    }
+
+    fn list(&self) -> Value {
+        serde_json::from_str(&stdout(&self.run("credential list --json"))).unwrap()
+    }
+
+    /// Sends a request, whose method and path are in `call`.
+    fn send(&self, at: usize, token: &str, call: &str, body: &str) -> Option<TcpStream> {
+        let mut socket = TcpStream::connect(("127.0.0.1", self.nodes.http_port(at))).ok()?;
+        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let head = format!("Host: x\r\nConnection: close\r\nAuthorization: Bearer {token}");
+        let length = body.len();
+        write!(socket, "{call} HTTP/1.1\r\n{head}\r\nContent-Length: {length}\r\n\r\n{body}")
+            .ok()?;
+        Some(socket)
+    }
+
+    /// Returns the status of a request, or 0 if the server is down.
+    fn status(&self, at: usize, token: &str, call: &str) -> u16 {
+        self.send(at, token, call, "").map_or(0, |mut socket| read_status(&mut socket))
+    }
+
+    fn statuses(&self, token: &str, call: &str) -> Vec<u16> {
+        (0..self.nodes.ports.len()).map(|at| self.status(at, token, call)).collect()
+    }
+
+    fn open_watch(&self, at: usize, token: &str) -> TcpStream {
+        let mut socket = self.send(at, token, "GET /v1/cp/watch?name=team/x", "").unwrap();
+        assert_eq!(read_status(&mut socket), 200);
+        socket
+    }
+
+    /// Follows a server through its start, in which it must neither accept the revoked access
+    /// token nor reject the valid one.
+    fn expect_safe_start(&self, at: usize, valid: &str, revoked: &str) {
+        until("the server rejects the revoked access token", || {
+            let [valid, revoked, at_status] =
+                [(valid, AP), (revoked, AP), (revoked, "GET /v1/cluster")]
+                    .map(|(token, call)| self.status(at, token, call));
+            assert!([0, 503, 200].contains(&valid), "{valid}");
+            assert!([revoked, at_status].iter().all(|status| [0, 503, 401].contains(status)));
+            (valid, revoked) == (200, 401)
+        });
+    }
+
+    /// Makes the first server the leader, so that a test can disturb the others.
+    fn lead_from_first(&self) {
+        stdout(&self.run("cluster transfer node-1"));
+    }
+}
+
+fn read_status(socket: &mut TcpStream) -> u16 {
+    let mut head = [0; 12];
+    socket
+        .read_exact(&mut head)
+        .map_or(0, |()| String::from_utf8_lossy(&head[9..]).parse().unwrap())
+}
+
+fn expect_end(mut stream: TcpStream) {
+    let read = stream.read_to_end(&mut Vec::new());
+    assert!(read.is_ok() || read.unwrap_err().kind() == std::io::ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn an_access_token_works_everywhere_when_it_is_created_and_nowhere_when_it_is_revoked() {
+    let cluster = Secured::with_initial_admin(unstarted(3));
+    let old = cluster.create("team --write team/");
+    assert_eq!(cluster.statuses(&old, AP), [200; 3]);
+    assert_eq!(cluster.statuses(&old, "GET /v1/ap/names/other"), [403; 3]);
+
+    // A rotation. The stream keeps the old access token in use, long after its request.
+    let new = cluster.create("team");
+    let watch = cluster.open_watch(2, &old);
+    let last_uses =
+        || [0, 1].map(|at| cluster.list()["credentials"][1]["tokens"][at]["last_used_at"].clone());
+    let [first_use, unused] = last_uses();
+    assert!(first_use.is_string() && unused.is_null());
+    until("the stream counts as a use", || last_uses()[0] != first_use);
+
+    stdout(&cluster.run(&format!("credential revoke team {}", id(&old))));
+    assert_eq!(
+        (cluster.statuses(&old, AP), cluster.statuses(&new, AP)),
+        (vec![401; 3], vec![200; 3])
+    );
+    expect_end(watch);
+
+    stdout(&cluster.run("credential update team --read other"));
+    assert_eq!(cluster.statuses(&new, "GET /v1/ap/names/other"), [404; 3]);
+
+    let short = cluster.create("team --ttl 3s");
+    expect_end(cluster.open_watch(1, &cluster.create("brief --read team/ --ttl 3s")));
+    assert_eq!(cluster.statuses(&short, AP), [401; 3]);
+
+    for (args, code, expected) in [
+        ("credential revoke admin", 1, "must have an admin"),
+        ("credential revoke nobody", 1, "has no credential nobody"),
+        ("credential create team --admin", 1, "other permissions"),
+        (&format!("credential revoke {new}"), 64, "this is an access token"),
+    ] {
+        let output = cluster.run(args);
+        assert!(
+            stderr(&output).contains(expected) && !stderr(&output).contains(&new),
+            "{output:?}"
+        );
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+    assert!(stderr(&cluster.run_as(&new, "credential list")).contains("may not list credentials"));
+
+    let logs = String::from_iter((0..3).map(|at| cluster.nodes.log(at)));
+    for call in ["add access token", "revoke access token", "update credential"] {
+        assert!(logs.lines().any(|line| line.contains(call) && line.contains("team")), "{logs}");
+    }
+    assert!(![old, new, cluster.admin].iter().any(|token| logs.contains(token)));
+}
+
+#[test]
+fn a_revoked_access_token_is_rejected_after_downtime_on_a_new_server_and_despite_a_file() {
+    let (leaked, leaked_line) = line("team", false);
+    let mut cluster = Secured::start(unstarted(3), "--credentials", &[&leaked_line]);
+    assert!(stdout(&cluster.run("credential import credentials")).contains("2 access tokens"));
+    cluster.lead_from_first();
+
+    cluster.nodes.kill(2);
+    let valid = cluster.create("team");
+    let revoking = cluster.run(&format!("credential revoke team {}", id(&leaked)));
+    assert!(stderr(&revoking).contains("not confirmed by node-3"), "{revoking:?}");
+    assert_eq!(revoking.status.code(), Some(1));
+
+    cluster.nodes.restart(2);
+    cluster.expect_safe_start(2, &valid, &leaked);
+    assert!(stdout(&cluster.run("credential import credentials")).contains("stays revoked"));
+    assert_eq!(cluster.statuses(&leaked, AP), [401; 3]);
+
+    // The new server has no flag that mentions credentials, and gets them in a snapshot or the log.
+    cluster.nodes.extra.pop();
+    let newcomer = cluster.nodes.join(0, &[]);
+    cluster.expect_safe_start(newcomer, &valid, &leaked);
+
+    // Without a quorum, `ap` is served from the copy on the disk.
+    cluster.nodes.kill_all();
+    cluster.nodes.restart(2);
+    cluster.expect_safe_start(2, &valid, &leaked);
+
+    // A server whose copy is damaged serves nobody until it reaches a quorum.
+    cluster.nodes.kill(2);
+    fs::write(cluster.nodes.data(2).join("credentials.copy"), "").unwrap();
+    cluster.nodes.restart(2);
+    until("the server waits", || cluster.status(2, "", AP) == 503);
+    std::thread::sleep(Duration::from_secs(4));
+    assert_eq!(cluster.status(2, "", AP), 503);
+    (0..2).for_each(|at| cluster.nodes.restart(at));
+    cluster.expect_safe_start(2, &valid, &leaked);
+}
+
+#[test]
+fn a_server_whose_disk_is_full_stops_serving_when_it_misses_a_revocation() {
+    if !crate::full_disk::in_own_mounts(
+        "cluster_credentials::a_server_whose_disk_is_full_stops_serving_when_it_misses_a_revocation",
+    ) {
+        return;
+    }
+    let nodes = unstarted(3);
+    let disk = NodeDisk::new(&nodes.data(2)).unwrap();
+    let mut cluster = Secured::with_initial_admin(nodes);
+    let leaked = cluster.create("team --write team/");
+    cluster.lead_from_first();
+
+    // With a current copy, the server serves `ap` although `cp` cannot start.
+    cluster.nodes.kill(2);
+    disk.fill().unwrap();
+    cluster.nodes.restart(2);
+    cluster.expect_safe_start(2, &leaked, "unknown");
+
+    assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
+    until("the server has noticed", || cluster.status(2, &leaked, AP) == 503);
+    assert_eq!(cluster.status(2, "", "GET /readyz?mode=ap"), 503);
+
+    disk.empty().unwrap();
+    cluster.expect_safe_start(2, &cluster.admin, &leaked);
+    cluster.nodes.kill_all();
+}
+
+#[test]
+fn the_first_credential_closes_all_servers_and_needs_all_of_them_and_a_closed_peer_port() {
+    let mut cluster = Secured { nodes: Nodes::start(3, &[]), admin: "none".to_owned() };
+    cluster.lead_from_first();
+    let rejection = |cluster: &Secured| stderr(&cluster.run("credential create admin --admin"));
+
+    cluster.nodes.kill(2);
+    assert!(rejection(&cluster).contains("node-3 does not respond"));
+    cluster.nodes.peer_host = "0.0.0.0";
+    cluster.nodes.restart(2);
+    cluster.nodes.wait_ready(2);
+    until("the open port is named", || rejection(&cluster).contains("peer port of node-3"));
+
+    cluster.nodes.kill(2);
+    cluster.nodes.extra.push("--allow-open-peer-port".to_owned());
+    cluster.nodes.restart(2);
+    cluster.nodes.wait_ready(2);
+    until("the rule is named", || {
+        stderr(&cluster.run("credential create team")).contains("an admin")
+    });
+
+    let watch = cluster.open_watch(1, "none");
+    let admin = cluster.create("admin --admin");
+    assert_eq!(
+        (cluster.statuses("none", AP), cluster.statuses(&admin, AP)),
+        (vec![401; 3], vec![200; 3])
+    );
+    expect_end(watch);
+
+    // A member is not exempt from the check of its peer port.
+    cluster.nodes.kill(2);
+    cluster.nodes.extra.pop();
+    cluster.nodes.restart(2);
+    assert!(!cluster.nodes.wait_ended(2).success());
+    assert!(cluster.nodes.last_log_line(2).contains("--allow-open-peer-port"));
+}
+
+#[test]
+fn neither_a_backup_nor_a_look_at_a_lease_needs_an_admin_and_a_restore_has_the_tokens() {
+    let mut cluster = Secured::with_initial_admin(unstarted(1));
+    let [team, nightly, on_call, leaked] =
+        ["team --write team/", "nightly --backup", "on-call --inspect", "team"]
+            .map(|args| cluster.create(args));
+    stdout(&cluster.run(&format!("credential revoke team {}", id(&leaked))));
+
+    let lease = json!({ "id": "held", "ttl_ms": 600_000 }).to_string();
+    let lock = json!({ "owner": "a", "lease": "held" }).to_string();
+    for (call, body) in
+        [("POST /v1/cp/leases", lease), ("PUT /v1/cp/names/team%2Flock", lock.clone())]
+    {
+        assert_eq!(read_status(&mut cluster.send(0, &team, call, &body).unwrap()), 201, "{call}");
+    }
+    let shown = stdout(&cluster.run_as(&on_call, "lease show held"));
+    assert!(shown.contains("team/lock") && shown.replace("team/", "").contains("team"), "{shown}");
+    assert!(stdout(&cluster.run_as(&on_call, "lease list")).contains("held"));
+    for call in
+        ["DELETE /v1/cp/leases/held", "POST /v1/cp/leases/held/keepalive", "GET /v1/cluster/backup"]
+    {
+        assert_eq!(cluster.status(0, &on_call, call), 403, "{call}");
+    }
+    assert_eq!(cluster.status(0, &nightly, "GET /v1/cp/names/team%2Flock"), 403);
+    stdout(&cluster.run_as(&nightly, "backup table.backup"));
+
+    cluster.nodes.kill(0);
+    fs::remove_dir_all(cluster.nodes.data(0)).unwrap();
+    let backup = cluster.nodes.dir.path().join("table.backup");
+    let data = format!("--data={}", cluster.nodes.data(0).display());
+    let peer = format!("--peer=127.0.0.1:{}", cluster.nodes.ports[0].1);
+    let restored =
+        quorate(&["restore", backup.to_str().unwrap(), &data, &peer, "--name=node-1", "--wait=0s"]);
+    assert!(stdout(&restored).contains("4 access tokens"), "{restored:?}");
+
+    cluster.nodes.restart(0);
+    cluster.expect_safe_start(0, &team, &leaked);
+    assert_eq!(cluster.status(0, &team, "POST /v1/cp/leases/held/keepalive"), 200);
+}
+
+#[test]
+fn a_cluster_takes_ten_thousand_access_tokens_and_no_more() {
+    let cluster = Secured::with_initial_admin(unstarted(1));
+    let made = Vec::from_iter((1..10_000).map(|number| line(&format!("team-{number}"), false)));
+    let lines = String::from_iter(made.iter().map(|(_, line)| format!("{line}\n")));
+    fs::write(cluster.nodes.dir.path().join("many"), lines).unwrap();
+
+    assert!(stdout(&cluster.run("credential import many")).contains("9999 access tokens"));
+    assert_eq!(cluster.status(0, &made[9_998].0, AP), 200);
+    assert!(stderr(&cluster.run("credential create more")).contains("at most 10000"));
+    stdout(&cluster.run("credential revoke team-1"));
+    cluster.create("more");
+}
