@@ -108,7 +108,8 @@ pub enum InboxUpdate {
 }
 
 /// Receives the messages that are sent to an owner's names and groups while the inbox is open.
-/// Every open inbox of an owner gets all these messages, each at most once.
+/// Every open inbox of an owner gets all these messages, each at most once, if its credential may
+/// write their name or group.
 ///
 /// If its server fails, or is unsure while another one is sure, the inbox continues at another
 /// server, with an [`InboxUpdate::Gap`].

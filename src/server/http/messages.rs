@@ -102,8 +102,9 @@ fn inbox_route() -> Route {
         .named("messages", "inbox", "Opens an inbox.")
         .description(
             "Streams the messages that are sent from now on to names that this owner holds and to \
-             groups that it has joined. Every open inbox of an owner gets every message. A reader \
-             that is too slow loses messages, and gets a `gap` event in their place.",
+             groups that it has joined. Every open inbox of an owner gets every message to a name \
+             or group that its credential may write. A reader that is too slow loses messages, and \
+             gets a `gap` event in their place.",
         )
         .params(&[OWNER, TIMEOUT])
         .event_response::<InboxEventSchema>(

@@ -228,8 +228,8 @@ impl Service {
         Ok(by_deadline(deadline, NO_RESPONSE, sending).await)
     }
 
-    /// Opens the inbox of any owner. Permissions apply to the name or group of each message, not to
-    /// the owner.
+    /// Opens the inbox of any owner. Anybody may claim to be an owner, so the inbox gets only the
+    /// messages to names and groups that the caller may write, and could therefore hold itself.
     pub fn open_inbox(
         &self,
         caller: &Principal,
@@ -240,7 +240,7 @@ impl Service {
 
         let caller = caller.clone();
         let inbox = self.backends.messages.open(mode, owner.as_str());
-        Ok(inbox.only(move |to| caller.may_read(to.key())))
+        Ok(inbox.only(move |to| caller.check_write(to.key()).is_ok()))
     }
 
     /// Returns whether a registry may have issued a revision. If not, nobody should wait for it.

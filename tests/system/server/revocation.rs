@@ -167,8 +167,9 @@ async fn a_bad_line_shows_in_a_metric_and_does_not_cancel_a_revocation() {
 async fn an_inbox_without_permission_for_a_message_is_not_counted_as_a_receiver() {
     let boss = credential("boss", &[], true);
     let nobody = credential("nobody", &[], false);
-    let node = Guarded::start(&[&boss.line, &nobody.line]);
-    let _inboxes = [&boss, &nobody].map(|by| node.unread(by, "/v1/ap/inbox/o"));
+    let reader = credential("reader", &["n"], false);
+    let node = Guarded::start(&[&boss.line, &nobody.line, &reader.line]);
+    let _inboxes = [&boss, &nobody, &reader].map(|by| node.unread(by, "/v1/ap/inbox/o"));
     node.call(&boss, "PUT", "/v1/ap/names/n", r#"{"owner":"o"}"#).await;
     let sent = node.call(&boss, "POST", "/v1/ap/names/n/messages", r#"{"message":1}"#).await;
     assert_eq!(sent.json(), json!({ "receivers": 1 }));
