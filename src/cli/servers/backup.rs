@@ -11,6 +11,8 @@
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -185,6 +187,9 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
     };
 
     let Some(file) = file else {
+        if let Err(error) = make_stdout_private() {
+            eprintln!("warning: others may be able to read the backup; restrict its file: {error}");
+        }
         copy(download, &mut io::stdout(), "standard output").await.context("no backup")?;
         note_entries_of_ap(&client).await;
         return Ok(Exit::Yes);
@@ -198,6 +203,15 @@ async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
     );
     note_entries_of_ap(&client).await;
     Ok(Exit::Yes)
+}
+
+/// Restricts standard output to its owner if it is a file, which the shell has created.
+fn make_stdout_private() -> io::Result<()> {
+    let file = fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if file.metadata()?.is_file() {
+        file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    }
+    Ok(())
 }
 
 /// Says that the backup lacks the entries of `ap`, if there are any.
