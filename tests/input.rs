@@ -154,6 +154,11 @@ fn a_setting_is_used_or_rejected_but_never_ignored() {
         ("QUORATE_MODE='cp\r' QUORATE_CREDENTIAL='s3cret\n' quorate names $AT", "exit 0"),
         ("QUORATE_ENDPOINTS=\"$URL, $URL\" quorate names", "exit 0"),
         ("quorate names --endpoints \"$URL , $URL\"", "exit 0"),
+        ("quorate names --endpoints $URL,", "exit 0"),
+        (
+            "umask 022; (quorate backup --endpoints $URL > saved); stat -c 'mode %a' saved",
+            "mode 600",
+        ),
         ("quorate names --endpoints http://me:s3cret@127.0.0.1:1", "exit 64"),
         (
             "QUORATE_PORT=tcp://a:1 QUORATE_PEER_PORT=tcp://a:1 QUORATE_SERVICE_HOST=a \
@@ -171,6 +176,82 @@ fn a_setting_is_used_or_rejected_but_never_ignored() {
         (line.replace("$AT", "--endpoints $URL --timeout-ms 30000").replace("$URL", &url), expected)
     });
     assert_outputs(nodes.dir.path(), "", &rows);
+}
+
+#[test]
+fn an_error_names_the_flag_and_its_file_but_never_a_secret() {
+    let scratch = temporary();
+    let dir = scratch.path();
+    Authority::new().issue(dir, "node", "localhost");
+    let key =
+        "-----BEGIN PRIVATE KEY-----\ns3cret+s3cret/s3cret+s3cret==\n-----END PRIVATE KEY-----";
+    fs::write(dir.join("joined.key"), key.replace('\n', " ")).unwrap();
+
+    // Nothing here connects: each command fails while it checks its settings.
+    let serve = "quorate serve --exit-with-stdin --http 127.0.0.1:0 --peer 127.0.0.1:0 --data d";
+    let names = "quorate names --endpoints 127.0.0.1:1";
+    let mut rows = Vec::new();
+    for secret in [key, &format!("quorate_{}s3cret", "0".repeat(64)), &"s3cret+/".repeat(6)] {
+        for (line, expected) in [
+            (format!("{names} --credential-file='{secret}'"), "--credential-file is not the path"),
+            (format!("{names} --tls-cert a --tls-key '{secret}'"), "may be a secret"),
+            (format!("QUORATE_TLS_ROOTS='{secret}' {names}"), "QUORATE_TLS_ROOTS is not the path"),
+            (format!("QUORATE_TLS_KEY='{secret}' quorate serve --help"), "QUORATE_TLS_KEY]"),
+            (format!("{serve} --credentials='{secret}'"), "--credentials is not the path"),
+            (format!("quorate agent --config-dir='{secret}'"), "--config-dir"),
+            (format!("quorate names --endpoints='{secret}'"), "--endpoints"),
+            (format!("quorate provision out -- '{secret}'"), "may be a secret"),
+            (format!("{names} '{secret}'"), "may be a secret"),
+            (format!("quorate '{secret}'"), "may be a secret"),
+        ] {
+            rows.push((line, expected));
+        }
+    }
+    for (line, expected) in [
+        ("quorate names --endpoints https://me:s3cret,x@127.0.0.1:1", "a password"),
+        ("quorate names --endpoints me:s3cret@127.0.0.1:1", "--endpoints"),
+        ("quorate names --endpoints 'http://127.0.0.1:1?token=s3cret'", "--endpoints"),
+        ("$SERVE --advertise-http ftp://me:s3cret@a", "--advertise-http"),
+        ("quorate run --group a --member a --check ftp://me:s3cret@a -- true", "--check"),
+        ("quorate run --group a --member a --check-header 'Key s3cret' -- true", "--check-header"),
+        ("$NAMES --credential-file missing", "--credential-file: cannot read missing"),
+        ("$NAMES --credential-file joined.key", "--credential-file joined.key: "),
+        ("$NAMES --tls-roots joined.key", "--tls-roots joined.key: "),
+        (
+            "$NAMES --tls-roots node.crt --tls-cert node.crt --tls-key joined.key",
+            "--tls-key joined.key: cannot use the client certificate: it has no private key",
+        ),
+        ("$SERVE --tls-cert node.crt --tls-key joined.key", "joined.key"),
+        (
+            "quorate provision out a=a; cp joined.key out/ca.key; \
+             quorate provision out b=b --cluster-id c",
+            "ca.key",
+        ),
+        (
+            "quorate names --endpoints http://127.0.0.1:1 --tls-roots node.crt",
+            "would ignore the TLS",
+        ),
+    ] {
+        rows.push((line.replace("$NAMES", names).replace("$SERVE", serve), expected));
+    }
+    assert_outputs(dir, "", &rows);
+}
+
+#[test]
+fn a_command_works_with_the_settings_of_a_provisioned_server() {
+    let scratch = temporary();
+    shell(scratch.path(), "quorate provision out node-1=localhost");
+    let dir = &scratch.path().join("out/node-1");
+    let server = serve(dir, "--tls-cert node.crt --tls-key node.key --credentials credentials");
+
+    let settings = fs::read_to_string(dir.join("quorate.env")).unwrap();
+    let settings = settings
+        .replace("/etc/quorate/", "")
+        .replace(":7401", &format!(":{}", server.http_port(0)));
+    fs::write(dir.join("loaded"), settings).unwrap();
+    let line =
+        "set -a; . ./loaded; quorate cluster --credential-file ../admin.token --timeout-ms 30000";
+    assert_outputs(dir, "", &[(line, "exit 0")]);
 }
 
 /// Sends one request to the server of [`serve`]. Returns the status, or the error.

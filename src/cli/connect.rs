@@ -7,22 +7,26 @@
 //! the request, so that a typo is reported even if no server is running, and again once the mode is
 //! known.
 
-use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{env, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use quorate_api::{Code, FailureReason, Mode};
-use quorate_client::{Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
+use quorate_client::{
+    AccessError, BuildError, Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error,
+    UrlError,
+};
 use quorate_input::{Pem, Text, list_item};
 use quorate_server::{STDERR, number};
 use tokio::time::sleep;
 use tokio_rustls::rustls;
 
 use super::Exit;
-use super::local_cluster::control::{dev_urls, first_url};
+use super::local_cluster::control::{dev_urls, first_port, first_url};
 use super::output::Format;
 
 /// The pause before [`Connect::note_holders_mode`] asks for the default mode again.
@@ -30,6 +34,8 @@ const DEFAULT_MODE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The usual advice for a request that has failed because no server reaches a majority.
 const NO_MAJORITY_ADVICE: &str =
     "start its other servers, or choose a server that reaches them with --endpoints";
+/// The setting of a server that has the CA of its cluster.
+const PEER_CA: &str = "QUORATE_PEER_CA";
 
 // The flags of a command that uses a registry. (clap would show a doc comment to the user.)
 #[derive(Args, Clone, Debug)]
@@ -230,8 +236,8 @@ impl Connect {
         &self,
         on_event: impl Fn(ClientEvent) + Send + Sync + 'static,
     ) -> Result<Client, UsageError> {
-        let builder = self.servers.builder(self.mode(), Duration::from_millis(self.timeout_ms))?;
-        Ok(builder.on_event(on_event).build()?)
+        let builder = self.servers.builder(self.mode(), Duration::from_millis(self.timeout_ms));
+        builder.on_event(on_event).build().map_err(|error| self.servers.explain(&error))
     }
 
     pub fn format(&self) -> Format {
@@ -244,7 +250,7 @@ impl Servers {
     /// `quorate dev`, so a program that forwards access tokens must not look for it.
     pub fn disable_discovery(&mut self) {
         if self.endpoints.is_empty() {
-            self.endpoints.push(first_url());
+            self.endpoints.push(self.default_url());
         }
     }
 
@@ -259,19 +265,75 @@ impl Servers {
     }
 
     pub fn client(&self, mode: Mode, timeout: Duration) -> Result<Client, UsageError> {
-        Ok(self.builder(mode, timeout)?.build()?)
+        self.builder(mode, timeout).build().map_err(|error| self.explain(&error))
     }
 
-    fn builder(&self, mode: Mode, timeout: Duration) -> Result<ClientBuilder, UsageError> {
-        if self.tls_roots.is_none()
-            && let Some(url) = self.endpoints.iter().find(|url| url.starts_with("https://"))
-        {
-            return Err(UsageError(format!(
-                "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use http:// \
-                 if it has no TLS)"
-            )));
-        }
+    /// Describes invalid settings in terms of the flags and their files.
+    fn explain(&self, error: &BuildError) -> UsageError {
+        let flag = |name: &str, file: &Option<PathBuf>| {
+            file.as_ref().map(|file| format!("{name} {}", file.display()))
+        };
+        let token = flag("--credential-file", &self.credential_file);
+        let roots = flag("--tls-roots", &self.tls_roots);
+        let identity = flag("--tls-cert", &self.tls_cert).zip(flag("--tls-key", &self.tls_key));
 
+        let origin = match error {
+            BuildError::Url(UrlError::NoRoots { url }) => {
+                return UsageError(format!(
+                    "to verify {url}, pass its CA certificate with --tls-roots ca.pem (or use \
+                     http:// if it has no TLS)"
+                ));
+            }
+            BuildError::Url(UrlError::TokenNeedsTls { address }) => {
+                return UsageError(format!(
+                    "with an access token, {address} means https: pass its CA certificate with \
+                     --tls-roots ca.pem, or write http://{address} to send the token unencrypted"
+                ));
+            }
+            BuildError::Access(AccessError::Identity(_)) if self.roots().is_none() => {
+                return UsageError("--tls-cert needs --tls-roots, too".to_owned());
+            }
+
+            BuildError::Url(_) | BuildError::NoEndpoint => Some("--endpoints".to_owned()),
+            BuildError::Access(AccessError::Token) => token.or(Some("QUORATE_CREDENTIAL".into())),
+            BuildError::Access(AccessError::Roots(_)) => roots.or(Some(PEER_CA.to_owned())),
+            BuildError::Access(AccessError::Identity(_)) => {
+                identity.map(|(certificate, key)| format!("{certificate} and {key}"))
+            }
+            BuildError::Access(AccessError::File { path, .. }) => {
+                let files = [
+                    ("--credential-file", &self.credential_file),
+                    ("--tls-roots", &self.tls_roots),
+                    ("--tls-cert", &self.tls_cert),
+                    ("--tls-key", &self.tls_key),
+                    (PEER_CA, &self.roots()),
+                ];
+                // The client may have made the path absolute.
+                let is_meant = |file: &PathBuf| path.ends_with(file);
+                let found = files.iter().find(|(_, file)| file.as_ref().is_some_and(is_meant));
+                found.map(|(name, _)| (*name).to_owned())
+            }
+            _ => None,
+        };
+        match origin {
+            Some(origin) => UsageError(format!("{origin}: {error}")),
+            None => error.into(),
+        }
+    }
+
+    /// Returns the file with the CA certificates.
+    ///
+    /// In a shell that has loaded a server's settings, `QUORATE_TLS_CERT` is that server's own
+    /// certificate, and no variable has a client's roots. The CA of its peers takes their place,
+    /// because `quorate provision` signs everything with one CA.
+    fn roots(&self) -> Option<PathBuf> {
+        match (&self.tls_roots, &self.tls_cert) {
+            (None, Some(_)) => env::var_os(PEER_CA).map(PathBuf::from),
+            (roots, _) => roots.clone(),
+        }
+    }
+
+    fn builder(&self, mode: Mode, timeout: Duration) -> ClientBuilder {
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
         let mut builder = Client::builder()
             .endpoints(self.urls())
@@ -282,18 +344,18 @@ impl Servers {
 
         if let Some(file) = &self.credential_file {
             builder = builder.credential_file(file);
-        } else if let Ok(token) = std::env::var("QUORATE_CREDENTIAL") {
+        } else if let Ok(token) = env::var("QUORATE_CREDENTIAL") {
             // There is no flag for the token, because every user of a machine can read flags.
             builder = builder.credential(token);
         }
 
-        if let Some(roots) = &self.tls_roots {
+        if let Some(roots) = self.roots() {
             builder = builder.tls_roots_file(roots);
         }
         if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
             builder = builder.tls_identity_files(certificate, key);
         }
-        Ok(builder)
+        builder
     }
 
     /// Returns the given endpoints, or else discovers the servers of a running `quorate dev`, or
@@ -303,14 +365,33 @@ impl Servers {
             return self.endpoints.clone();
         }
 
-        // `quorate dev` needs no access token, and a secret must not go to a discovered address.
+        // `quorate dev` has no tokens or TLS, and a secret must not go to a discovered address.
         let has_credential =
-            self.credential_file.is_some() || std::env::var_os("QUORATE_CREDENTIAL").is_some();
-        if !has_credential && let Some(urls) = dev_urls() {
+            self.credential_file.is_some() || env::var_os("QUORATE_CREDENTIAL").is_some();
+        if !has_credential
+            && self.roots().is_none()
+            && let Some(urls) = dev_urls()
+        {
             return urls;
         }
 
-        vec![first_url()]
+        vec![self.default_url()]
+    }
+
+    /// Returns the URL of the server on this machine.
+    fn default_url(&self) -> String {
+        if self.roots().is_none() {
+            return first_url();
+        }
+
+        // A certificate usually has the name `localhost`, and not its address.
+        match env::var("QUORATE_HTTP").ok().and_then(|http| http.parse::<SocketAddr>().ok()) {
+            Some(http) if http.ip().is_unspecified() || http.ip().is_loopback() => {
+                format!("https://localhost:{}", http.port())
+            }
+            Some(http) => format!("https://{http}"),
+            None => format!("https://localhost:{}", first_port()),
+        }
     }
 }
 

@@ -88,7 +88,7 @@ pub(super) fn check(program: fn() -> Command) -> Result<(), String> {
 }
 
 /// Returns the variables whose first word is ours, in any case and with at most one typo.
-fn variables() -> Vec<(String, String)> {
+pub(super) fn variables() -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (name, value) in env::vars_os() {
         let name = name.to_string_lossy().into_owned();
@@ -122,10 +122,7 @@ fn check_value(name: &str, value: &str) -> Result<(), String> {
     }
 
     // The error for a missing file would print the secret.
-    let is_token = value.strip_prefix("quorate_").is_some_and(|digits| {
-        digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
-    });
-    if value.contains("-----BEGIN ") || (is_token && name != "QUORATE_CREDENTIAL") {
+    if name != "QUORATE_CREDENTIAL" && quorate_input::has_secret(value) {
         return Err(format!("{name} has the content of a file: set it to the path of a file"));
     }
     Ok(())

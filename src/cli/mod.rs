@@ -3,6 +3,7 @@
 //! - this file: all commands, their help and exit codes
 //! - [`connect`], [`output`], [`logging`]: sending requests, and printing responses and logs
 //! - [`environment`]: rejects environment variables that would be ignored or misread
+//! - [`secrets`]: keeps a secret in the wrong flag out of errors and logs
 //! - [`os_signals`]: the signals that stop a command, and those that a server ignores
 //! - [`entries`], [`names`], [`groups`], [`leases`], [`local_cluster`], [`servers`]: the commands,
 //!   by the sections of `--help`
@@ -25,6 +26,7 @@ mod output;
 mod program;
 #[cfg(feature = "referee")]
 mod referee;
+mod secrets;
 mod servers;
 
 use std::process::ExitCode;
@@ -216,15 +218,28 @@ pub fn main() -> ExitCode {
 /// Parses the arguments. If they select no command to run, prints the reason or the requested help,
 /// and returns the exit code.
 fn parse_arguments() -> Result<Command, Exit> {
-    let matches = command_line().try_get_matches();
+    let mut program = secrets::hide_in_help(command_line());
+    let matches = program.try_get_matches_from_mut(std::env::args_os());
+    if let Ok(matches) = &matches
+        && let Err(reason) = secrets::check(&program, matches)
+    {
+        eprintln!("quorate: {reason}");
+        return Err(Exit::Usage);
+    }
+
     match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => Ok(cli.command),
         Err(error) => {
-            // A mistake in the environment may be the cause, and clap's message may quote a secret.
+            // A mistake in the environment may be the cause.
             if error.use_stderr()
                 && let Err(reason) = environment::check(Cli::command)
             {
                 eprintln!("quorate: {reason}");
+                return Err(Exit::Usage);
+            }
+
+            if let Some(text) = secrets::redact(&error) {
+                eprintln!("{}", text.trim_end());
                 return Err(Exit::Usage);
             }
 

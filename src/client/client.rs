@@ -21,7 +21,7 @@ use crate::error::{AccessError, CallError, CommandError, Error, IoError};
 use crate::event::{ClientEvent, EventHandler, MoveReason};
 use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
-use crate::transport::endpoint::UrlError;
+use crate::transport::endpoint::{UrlError, without_secrets};
 use crate::transport::env::ClientEnv;
 use crate::transport::failover::{Attempt, Attempts, Rounds, ServerPosition, Servers};
 use crate::transport::options::{CallOptions, deadline_in};
@@ -314,8 +314,9 @@ pub struct ClientBuilder {
 /// Leaves out the access token and the private key.
 impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let endpoints = Vec::from_iter(self.endpoints.iter().map(|url| without_secrets(url)));
         f.debug_struct("ClientBuilder")
-            .field("endpoints", &self.endpoints)
+            .field("endpoints", &endpoints)
             .field("mode", &self.mode)
             .field("timeout", &self.timeout)
             .field("cluster_id", &self.cluster_id)
@@ -341,6 +342,9 @@ pub enum BuildError {
 impl ClientBuilder {
     /// Adds servers of one cluster: `http://HOST:PORT` or `https://HOST:PORT`. They are tried in
     /// order. If a host name has several addresses, each address counts as a server.
+    ///
+    /// A bare `HOST:PORT` means `https` if the client has TLS settings, or if it has an access
+    /// token and the host is another machine. `http://` together with TLS settings is an error.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.endpoints.extend(urls.into_iter().map(Into::into));
         self
@@ -459,12 +463,15 @@ impl ClientBuilder {
             return Err(AccessError::Identity(reason).into());
         }
 
-        if self.endpoints.is_empty() {
-            return Err(BuildError::NoEndpoint);
-        }
         let mut clients = Vec::new();
-        for url in &self.endpoints {
-            clients.push(ServerClient::with_access(quorate_input::trim(url), &access)?);
+        for url in self.endpoints.iter().map(|url| quorate_input::trim(url)) {
+            // A list that was split at its commas may have had one at its end.
+            if !url.is_empty() {
+                clients.push(ServerClient::with_access(url, &access)?);
+            }
+        }
+        if clients.is_empty() {
+            return Err(BuildError::NoEndpoint);
         }
         let mut servers = Servers::new(clients, self.events);
         if self.shuffles {
@@ -490,7 +497,15 @@ mod tests {
         let secret = "s3cret";
         let builder = Client::builder().endpoints(["http://a:1"]).credential(secret);
         let token = AccessToken::new(secret).unwrap();
+        let with_password = builder.clone().endpoints([format!("http://me:{secret}@a:1")]);
+        let key = format!("-----BEGIN PRIVATE KEY----- {secret} -----END PRIVATE KEY-----");
         let values: [&dyn fmt::Debug; _] = [
+            &with_password.clone(),
+            &with_password.build(),
+            &builder.clone().endpoints([format!("http://a:1?token={secret}")]).build(),
+            &builder.clone().credential_file(secret.repeat(6)).build(),
+            &builder.clone().tls_roots_file(&key).build(),
+            &builder.clone().tls_roots(key.clone()).build(),
             &builder.clone().tls_identity("", secret),
             &builder.build().unwrap(),
             &TlsIdentity { certificate: b"", key: secret.as_bytes() },

@@ -53,6 +53,27 @@ pub fn trim(text: &str) -> &str {
     text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
 }
 
+/// Returns whether a text certainly has a PEM section or one of our access tokens.
+pub fn has_secret(text: &str) -> bool {
+    let is_token = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64;
+    text.contains("-----BEGIN") || text.split("quorate_").skip(1).any(is_token)
+}
+
+/// Returns whether an error must not quote a text, which was meant to be a path or an address.
+///
+/// Besides [`has_secret`], this covers `user:password@`, and a long text in hex or base64, such as
+/// a cluster key. A path has a dot, or more slashes than base64 has.
+pub fn may_be_secret(text: &str) -> bool {
+    let has_password = text.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));
+    let is_encoded = text.len() >= 32
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=_- \r\n".contains(&byte))
+        && (text.contains(['+', '=']) || text.matches('/').count() * 20 < text.len());
+    has_secret(text) || has_password || is_encoded
+}
+
+/// The text that an error shows in place of a value that [may be a secret](may_be_secret).
+pub const HIDDEN: &str = "(a value that may be a secret)";
+
 /// Returns the trimmed lines with their numbers, except for empty lines and `#` comments.
 pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(text.lines().map(trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))

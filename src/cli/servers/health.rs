@@ -128,9 +128,10 @@ impl HealthArgs {
             }),
             _ => None,
         };
-        let access = Access::default().any_server(identity)?;
-
-        let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
+        let (scheme, access) = match self.tls_cert {
+            Some(_) => ("https", Access::default().any_server(identity)?),
+            None => ("http", Access::default()),
+        };
         let url = format!("{scheme}://{}", local_address(self.http));
         Ok(ServerClient::with_access(&url, &access)?)
     }

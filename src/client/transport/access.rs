@@ -32,7 +32,8 @@ impl Access {
         Self { env, ..Self::default() }
     }
 
-    /// Sends an access token with each request. Over `http://` it is sent unencrypted.
+    /// Sends an access token with each request. It is sent unencrypted to `http://`, and to a bare
+    /// address of this machine.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
         self.credential = Reloadable::Fixed(AccessToken::new(token)?);
         Ok(self)
@@ -74,6 +75,10 @@ impl Access {
         Ok(self)
     }
 
+    pub(super) fn has_credential(&self) -> bool {
+        !matches!(self.credential, Reloadable::Fixed(AccessToken(None)))
+    }
+
     /// Enables TLS. Without `roots`, any server is trusted.
     pub(crate) fn tls_from(
         mut self,
@@ -88,7 +93,7 @@ impl Access {
 /// Leaves out the secrets.
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_credential = !matches!(self.credential, Reloadable::Fixed(AccessToken(None)));
+        let has_credential = self.has_credential();
         let has_tls = self.tls.is_some();
         write!(f, "Access {{ credential: {has_credential}, tls: {has_tls} }}")
     }

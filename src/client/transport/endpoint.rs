@@ -2,14 +2,18 @@
 //!
 //! A URL is `http://HOST[:PORT]`, `https://HOST[:PORT]` or a bare `HOST:PORT`. It has no path,
 //! query or user name.
+//!
+//! A secret is sent in clear text only on request. The scheme is chosen here, once, from the
+//! client's own settings, so the access tokens that an agent passes on never change it.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use hyper::http::uri::Authority;
+use quorate_input::{HIDDEN, may_be_secret};
 use quorate_resolver::Host;
 use tokio_rustls::rustls::pki_types::ServerName;
 
@@ -29,6 +33,16 @@ pub enum UrlError {
     /// The URL uses `https`, but no CA certificate is configured.
     #[error("{url}: an https server needs a CA certificate to verify it with")]
     NoRoots { url: String },
+    /// The client has an access token, so the bare address of another machine means `https`, but
+    /// no CA certificate is configured.
+    #[error(
+        "{address} means https, because there is an access token: give a CA certificate, or write \
+         http://{address} to send the access token unencrypted"
+    )]
+    TokenNeedsTls { address: String },
+    /// The URL uses `http`, although TLS is configured.
+    #[error("{url} would ignore the TLS settings: write https://, or remove those settings")]
+    TlsIgnored { url: String },
 }
 
 /// The address of a server, and how to connect to it.
@@ -64,33 +78,35 @@ impl fmt::Debug for Tls {
 }
 
 impl Endpoint {
-    /// Parses a URL. A bare `HOST:PORT` uses TLS if CA certificates are configured.
+    /// Parses a URL. A bare `HOST:PORT` means `https` if TLS is configured, or if an access token
+    /// would leave this machine.
     pub fn parse(url: &str, access: &Access) -> Result<Self, UrlError> {
-        // A password before an `@` must not appear in the error.
-        let malformed = || match url.rsplit_once('@') {
-            Some((_, host)) => UrlError::Malformed { url: format!("…@{host}") },
-            None => UrlError::Malformed { url: url.to_owned() },
-        };
+        let malformed = || UrlError::Malformed { url: without_secrets(url) };
         let uri: Uri = url.parse().map_err(|_| malformed())?;
         let authority = server_authority(&uri).ok_or_else(malformed)?;
+        // An IPv6 address has brackets in a URL, but not in a certificate.
+        let name = authority.host().trim_matches(['[', ']']);
 
         let scheme = match uri.scheme_str() {
             Some(scheme) => scheme,
             None if authority.port().is_none() => return Err(malformed()),
             None if access.tls.is_some() => "https",
+            None if access.has_credential() && !is_loopback(name) => {
+                return Err(UrlError::TokenNeedsTls { address: authority.to_string() });
+            }
             None => "http",
         };
 
         let tls = match scheme {
+            "http" if access.tls.is_some() => {
+                return Err(UrlError::TlsIgnored { url: format!("http://{authority}") });
+            }
             "http" => None,
             "https" => {
                 let Some(settings) = access.tls.clone() else {
-                    return Err(UrlError::NoRoots { url: url.to_owned() });
+                    return Err(UrlError::NoRoots { url: format!("https://{authority}") });
                 };
-
-                // An IPv6 address has brackets in a URL, but not in a certificate.
-                let name = authority.host().trim_matches(['[', ']']).to_owned();
-                let name = ServerName::try_from(name).map_err(|_| malformed())?;
+                let name = ServerName::try_from(name.to_owned()).map_err(|_| malformed())?;
                 Some(Tls { settings, name })
             }
             _ => return Err(malformed()),
@@ -125,6 +141,22 @@ impl Endpoint {
     }
 }
 
+/// Returns whether a host is this machine. DNS is not asked, because its answer may change.
+fn is_loopback(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Returns an unchecked URL in a form that may be printed.
+pub(crate) fn without_secrets(url: &str) -> String {
+    if may_be_secret(url) || url.contains('@') {
+        return HIDDEN.to_owned();
+    }
+    match url.split_once('?') {
+        Some((address, _)) => format!("{address}?…"),
+        None => url.to_owned(),
+    }
+}
+
 /// Returns the `HOST[:PORT]` of a URL, unless the URL has anything but that and a scheme.
 fn server_authority(uri: &Uri) -> Option<&Authority> {
     let authority = uri.authority()?;
@@ -142,6 +174,29 @@ fn server_authority(uri: &Uri) -> Option<&Authority> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_access_token_leaves_the_machine_in_clear_text_only_on_request() {
+        let plain = Access::default();
+        let token = plain.clone().credential("token").unwrap();
+        let tls = plain.clone().any_server(None).unwrap();
+        for (url, access, expected) in [
+            ("db1:1", &plain, "http://db1:1"),
+            ("db1:1", &token, "db1:1 means https"),
+            ("10.0.0.1:1", &token, "10.0.0.1:1 means https"),
+            ("localhost.example:1", &token, "localhost.example:1 means https"),
+            ("http://db1:1", &token, "http://db1:1"),
+            ("LocalHost:1", &token, "http://LocalHost:1"),
+            ("127.0.0.2:1", &token, "http://127.0.0.2:1"),
+            ("[::1]:1", &token, "http://[::1]:1"),
+            ("db1:1", &tls, "https://db1:1"),
+            ("localhost:1", &tls, "https://localhost:1"),
+            ("http://localhost:1", &tls, "http://localhost:1 would ignore the TLS settings"),
+        ] {
+            let result = Endpoint::parse(url, access).map_or_else(|e| e.to_string(), |it| it.url);
+            assert!(result.starts_with(expected), "{url}, {access:?}: {result}");
+        }
+    }
 
     #[test]
     fn only_urls_of_servers_are_parsed() {

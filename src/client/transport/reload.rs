@@ -9,7 +9,7 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, fs, io};
 
-use quorate_input::Text;
+use quorate_input::{HIDDEN, Text, may_be_secret};
 
 use crate::error::AccessError;
 
@@ -129,7 +129,14 @@ impl Source {
         } else {
             Text::read(&path).map(|text| Self::Text(text.lossy()))
         };
-        source.map_err(|error| AccessError::File { path, error: error.into() })
+        source.map_err(|error| {
+            // The caller may have passed the content of the file instead of its path.
+            let is_hidden = may_be_secret(&path.to_string_lossy()) && !path.exists();
+            AccessError::File {
+                path: if is_hidden { HIDDEN.into() } else { path },
+                error: error.into(),
+            }
+        })
     }
 
     fn read(&self) -> Result<String, AccessError> {

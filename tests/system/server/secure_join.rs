@@ -152,7 +152,9 @@ fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token()
     let clear = at.replace("https", "http");
     let locked = secured.by("boss", &at, &["whereis", "x"]);
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
-    let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
+    let message = stderr(&secured.by("boss", &clear, &["whereis", "x"]));
+    assert!(message.contains("would ignore the TLS settings"), "{message}");
+    let message = stderr(&quorate(&["whereis", "x", "--endpoints", &clear, "--timeout-ms", "500"]));
     assert!(message.contains("this server requires TLS: use https://"), "{message}");
 
     let file = secured.file("backup");
