@@ -38,8 +38,9 @@ defmodule Quorate do
 
   ## Options
 
-  - `:endpoints`: the servers, as URLs or `"host:port"`. The short form uses https if `:ssl` is
-    given. Each address of a host counts as a server, and the client fails over between them.
+  - `:endpoints`: the servers, as URLs or `"host:port"`. The short form means https with `:ssl`,
+    or with an access token if the host is another machine. `http://` with `:ssl` is an error.
+    Each address of a host counts as a server, and the client fails over between them.
   - `:cluster_id`: the id that `quorate cluster` shows. Servers of other clusters then reject each
     request, and the client fails over. By default, or with `""`, any cluster is accepted.
   - `:mode`: `:cp` (default) or `:ap`.
@@ -121,7 +122,7 @@ defmodule Quorate do
   @doc "Returns a child specification. List the client before the processes that use it."
   def child_spec(options) do
     # A supervisor logs the arguments of a child that fails.
-    options = options |> ClientConfig.validate!() |> ClientConfig.hide_secrets()
+    options = options |> ClientConfig.hide_secrets() |> ClientConfig.validate!()
     %{Renewer.child_spec(options) | id: Keyword.get(options, :name, __MODULE__)}
   end
 

@@ -195,4 +195,41 @@ defmodule NamesTest do
     shown = [Quorate.child_spec(options), :sys.get_status(client), :sys.get_status(watch), errors]
     refute inspect(shown, limit: :infinity) =~ "s3cret"
   end
+
+  test "a secret in place of a path or an endpoint is not shown", %{name: name} do
+    Process.flag(:trap_exit, true)
+    options = [name: Misplaced, endpoints: ["https://127.0.0.1:1"]]
+    token = "quorate_#{String.duplicate("0", 64)}s3cret"
+
+    for secret <- ["-----BEGIN PRIVATE KEY-----\ns3cret", token, "https://me:s3cret@host"],
+        wrong <- [[credential_file: secret], [ssl: [keyfile: secret]], [endpoints: [secret]]] do
+      options = Keyword.merge(options, wrong)
+      assert {:error, error} = Quorate.start_link(options)
+      refute inspect([error, Quorate.child_spec(options)], limit: :infinity) =~ "s3cret"
+    end
+
+    ssl = [cacerts: [], key: "s3cret"]
+    url = String.replace(Cluster.url(1), "http:", "https:")
+    key = {client(:cp, endpoints: [url], ssl: ssl, timeout: 300), name}
+    assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
+    refute why =~ "s3cret"
+  end
+
+  test "an access token leaves the machine in clear text only on request" do
+    for {endpoint, has_token, expected} <- [
+          {"db1:1", false, "http://db1:1"},
+          {"db1:1", true, "https://db1:1"},
+          {"10.0.0.1:1", true, "https://10.0.0.1:1"},
+          {"http://db1:1", true, "http://db1:1"},
+          {"LocalHost:1", true, "http://LocalHost:1"},
+          {"[::1]:1", true, "http://[::1]:1"}
+        ] do
+      assert Quorate.ClientConfig.endpoint(endpoint, has_token, false).url == expected
+    end
+
+    Process.flag(:trap_exit, true)
+    options = [name: Ignored, endpoints: ["http://127.0.0.1:1"], ssl: [cacerts: []]]
+    assert {:error, {%ArgumentError{message: message}, _}} = Quorate.start_link(options)
+    assert message =~ "would ignore :ssl"
+  end
 end

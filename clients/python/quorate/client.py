@@ -25,7 +25,7 @@ from .recipes.group import Group
 from .recipes.semaphore import Semaphore
 from .recipes.shards.shards import RunningWorkers, Shards
 from .session import Session
-from .transport.access import TlsFiles, header_source
+from .transport.access import TlsFiles, check_paths, complete_urls, header_source
 from .transport.connection import Origin
 from .transport.endpoints import Endpoints
 from .transport.request import register_without_lease
@@ -63,6 +63,9 @@ class Client(Session):
         `https://HOST:PORT`. Every address of a HOST counts as a server. With a `cluster_id`,
         servers of other clusters reject each request, and the client fails over.
 
+        A bare `HOST:PORT` means https with a `tls_` argument, or with an access token if the host
+        is another machine. `http://` together with a `tls_` argument is an error.
+
         `credential` is an access token, and `credential_file` is the path of one. The `tls_`
         arguments are paths of PEM files. Replacing a file is enough to rotate its content.
         """
@@ -70,13 +73,17 @@ class Client(Session):
             raise ValueError(f"mode must be 'cp' or 'ap', not {mode!r}")
         if not 0 < timeout <= 24 * 60 * 60:
             raise ValueError(f"timeout must be more than 0 s and at most a day, not {timeout!r}")
-        urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-        if not any(urls):
+        listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        urls = [url.strip() for url in listed if url.strip()]
+        if not urls:
             raise ValueError("a client needs at least one endpoint")
+        check_paths(
+            credential_file=credential_file, tls_roots=tls_roots, tls_cert=tls_cert, tls_key=tls_key
+        )
         headers = header_source(credential, credential_file, cluster_id)
 
-        scheme = "https" if tls_roots else "http"
-        urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
+        has_token = bool(credential or credential_file)
+        urls = complete_urls(urls, has_token, has_tls=bool(tls_roots or tls_cert or tls_key))
         is_secure = any(url.startswith("https:") for url in urls)
         tls = TlsFiles(tls_roots, tls_cert, tls_key) if is_secure else None
 

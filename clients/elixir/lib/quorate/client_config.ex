@@ -45,14 +45,18 @@ defmodule Quorate.ClientConfig do
     credential_file: nil,
     ssl: []
   ]
-  @secret_options [:credential, :ssl]
+  # A secret may also be misplaced in a path, or be a password in a URL.
+  @secret_options [:credential, :credential_file, :endpoints, :ssl]
   @one_day 86_400_000
 
   @doc "Validates a client's options, and publishes the resulting config. Raises if they are wrong."
   @spec publish(keyword, limiter: pid, feeds: pid) :: t
   def publish(options, limiter: limiter, feeds: feeds) do
     options = options |> validate!() |> hide_secrets() |> Map.new()
-    endpoints = endpoints!(options)
+    options = Map.update!(options, :credential_file, &(&1 && &1.()))
+    check_paths!([credential_file: options.credential_file] ++ options.ssl.())
+    credential = credential!(options)
+    endpoints = endpoints!(options, credential != nil)
     check_name!(options.name)
     check_mode!(options.mode)
     check_time!(options, :ttl, 1_000)
@@ -68,7 +72,7 @@ defmodule Quorate.ClientConfig do
       timeout: options.timeout,
       queue_timeout: options.queue_timeout,
       ssl: Reload.ssl(options.name, ssl),
-      credential: credential!(options),
+      credential: credential,
       cluster_id: cluster_id!(options.cluster_id),
       servers: Servers.new(endpoints),
       limiter: limiter,
@@ -103,7 +107,7 @@ defmodule Quorate.ClientConfig do
     end
   end
 
-  @doc "Wraps the access token and the TLS options in functions. This is idempotent."
+  @doc "Wraps the options that may have secrets in functions. This is idempotent."
   def hide_secrets(options) do
     Enum.map(options, fn
       {key, value} when key in @secret_options and value != nil and not is_function(value) ->
@@ -114,22 +118,51 @@ defmodule Quorate.ClientConfig do
     end)
   end
 
-  defp endpoints!(options) do
-    scheme = if options.ssl.() == [], do: "http", else: "https"
-    given = options[:endpoints]
-    endpoints = given |> List.wrap() |> Enum.flat_map(&parse_endpoints(&1, scheme))
+  # Later errors quote a path, also those of `:ssl`.
+  defp check_paths!(options) do
+    for {key, path} when key in [:credential_file, :cacertfile, :certfile, :keyfile] <- options,
+        Input.may_be_secret?(to_string(path)) and not File.exists?(path) do
+      raise ArgumentError, "Quorate: #{key} has to be the path of a file, and not its content"
+    end
+  end
 
-    if endpoints == [] or nil in endpoints,
-      do: invalid!("endpoints", ~s(a list such as ["http://10.0.0.1:7401"]), given)
+  # One string may list several endpoints. An invalid endpoint becomes `nil`.
+  defp endpoints!(options, has_token) do
+    given = List.wrap(options[:endpoints] && options.endpoints.())
+    has_tls = options.ssl.() != []
+    texts = if Enum.all?(given, &is_binary/1), do: given, else: []
+
+    endpoints =
+      for text <- texts, url <- String.split(text, [",", " "], trim: true) do
+        unless Input.may_be_secret?(url), do: endpoint(url, has_token, has_tls)
+      end
+
+    # The value is not shown, because any part of a malformed URL may be a secret.
+    if endpoints == [] or nil in endpoints do
+      raise ArgumentError,
+            ~s(Quorate: endpoints has to be a list such as ["http://10.0.0.1:7401"], ) <>
+              "without a user, password, path or query"
+    end
+
+    with %{url: url} when has_tls <- Enum.find(endpoints, &(not &1.tls)) do
+      raise ArgumentError, "Quorate: #{url} would ignore :ssl: write https://, or omit the option"
+    end
 
     endpoints
   end
 
-  # One string may list several endpoints. An invalid endpoint becomes `nil`.
-  defp parse_endpoints(text, scheme) when is_binary(text),
-    do: text |> String.split([",", " "], trim: true) |> Enum.map(&Servers.endpoint(&1, scheme))
+  @doc "Parses an endpoint. An access token leaves this machine in clear text only to `http://`."
+  def endpoint(url, has_token, has_tls) do
+    with %{} = plain <- Servers.endpoint(url, "http") do
+      needs_tls = has_tls or (has_token and not loopback?(plain))
+      if needs_tls, do: Servers.endpoint(url, "https"), else: plain
+    end
+  end
 
-  defp parse_endpoints(_other, _scheme), do: [nil]
+  # DNS is not asked, because its answer may change.
+  defp loopback?(%{address: nil, name: name}), do: :string.lowercase(name) == ~c"localhost"
+  defp loopback?(%{address: {127, _, _, _}}), do: true
+  defp loopback?(%{address: address}), do: address == {0, 0, 0, 0, 0, 0, 0, 1}
 
   defp check_name!(name) do
     unless alias?(name), do: invalid!("name", "an alias such as Discovery", name)
@@ -185,9 +218,10 @@ defmodule Quorate.ClientConfig do
   defp cluster_id!(id) when id in [nil, ""], do: nil
 
   defp cluster_id!(id) do
-    if is_binary(id) and id =~ ~r/\A[!-~]+\z/,
-      do: id,
-      else: invalid!("cluster_id", "the id that `quorate cluster` shows", id)
+    unless is_binary(id) and id =~ ~r/\A[!-~]+\z/,
+      do: raise(ArgumentError, "Quorate: cluster_id has to be the id from `quorate cluster`")
+
+    id
   end
 
   defp invalid!(option, wanted, given) do

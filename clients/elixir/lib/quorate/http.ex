@@ -59,7 +59,20 @@ defmodule Quorate.HTTP do
   end
 
   defp describe({failure, :timeout}, timeout), do: {failure, "no response within #{timeout} ms"}
+
+  defp describe({failure, {:options, _} = reason}, _timeout),
+    do: {failure, "no connection: check the option :ssl: #{inspect(without_values(reason))}"}
+
   defp describe({failure, reason}, _timeout), do: {failure, "no connection: #{inspect(reason)}"}
+
+  # `:ssl` quotes an invalid option, which may be a key or its password.
+  defp without_values({key, path, reason}) when key in [:cacertfile, :certfile, :keyfile],
+    do: {key, path, without_values(reason)}
+
+  defp without_values(term) when is_tuple(term),
+    do: term |> Tuple.to_list() |> Enum.map(&without_values/1) |> List.to_tuple()
+
+  defp without_values(term), do: if(is_atom(term), do: term, else: :hidden)
 
   defp parse(text) do
     with <<"HTTP/1.", _, " ", status::binary-size(3), rest::binary>> <- text,

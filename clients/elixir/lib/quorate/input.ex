@@ -19,6 +19,15 @@ defmodule Quorate.Input do
     if token =~ ~r/\A[!-~]+\z/, do: token
   end
 
+  @doc "Returns whether a path or an address may be a key, a token or a password instead."
+  def may_be_secret?(text) do
+    # A path has a dot, or more slashes than base64 has.
+    is_dense = text =~ ~r/[+=]/ or length(:binary.matches(text, "/")) * 20 < byte_size(text)
+
+    text =~ ~r/-----BEGIN|quorate_[0-9a-fA-F]{64}|:.*@/s or
+      (text =~ ~r/\A[A-Za-z0-9+\/=_ \r\n-]{32,}\z/ and is_dense)
+  end
+
   def pem_entries(text), do: text |> normalise() |> :public_key.pem_decode()
 
   @doc "Returns all certificates, of which there is at least one. Raises rather than skip one."

@@ -6,10 +6,13 @@ each request, and the files of the certificates for each new connection (protoco
 
 from __future__ import annotations
 
+import errno
+import ipaddress
 import os
 import re
 import ssl
 from typing import Callable
+from urllib.parse import urlsplit
 
 from ..encoding import is_visible_ascii
 from .reload import Reloaded, read_text
@@ -17,6 +20,56 @@ from .reload import Reloaded, read_text
 _CERTIFICATE = re.compile(
     r"^-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----", re.MULTILINE
 )
+_SECRET = re.compile(r"-----BEGIN|quorate_[0-9a-fA-F]{64}|:.*@", re.DOTALL)
+_ENCODED = re.compile(r"[A-Za-z0-9+/=_ \r\n-]{32,}")
+
+
+def _shown(text: str) -> str:
+    """Returns a path or an address for an error, unless it may be a key, a token or a password."""
+    # A path has a dot, or more slashes than base64 has.
+    is_dense = "+" in text or "=" in text or text.count("/") * 20 < len(text)
+    if _SECRET.search(text) or (_ENCODED.fullmatch(text) and is_dense):
+        return "(a value that may be a secret)"
+    return text
+
+
+def check_paths(**paths: str | None) -> None:
+    """Rejects an argument that names no file. It may be the content, which `open` would quote."""
+    for name, path in paths.items():
+        if path and not os.path.exists(path):
+            reason = f"{name} must be the path of an existing file"
+            raise FileNotFoundError(errno.ENOENT, reason, _shown(os.fsdecode(path)))
+
+
+def complete_urls(urls: list[str], has_token: bool, has_tls: bool) -> list[str]:
+    """Checks the endpoints, and adds the scheme to a bare address. An access token leaves this
+    machine in clear text only if a URL says `http://`."""
+    # This check comes first, because a comma in a password has split its URL.
+    if any("@" in url for url in urls):
+        raise ValueError("an endpoint must not contain a user or password: pass credential=")
+
+    completed = []
+    for url in urls:
+        parts = urlsplit(url if "://" in url else f"//{url}")
+        is_address = parts.path in ("", "/") and not parts.query and _shown(url) == url
+        if parts.scheme not in ("", "http", "https") or not parts.hostname or not is_address:
+            shown = _shown(re.sub(r"\?.*", "?…", url))
+            raise ValueError(f"{shown!r} is not http://HOST:PORT or https://HOST:PORT")
+        if parts.scheme == "http" and has_tls:
+            raise ValueError(f"{url} would ignore the tls_ arguments: write https://, or omit them")
+
+        needs_tls = has_tls or (has_token and not _is_loopback(parts.hostname))
+        scheme = parts.scheme or ("https" if needs_tls else "http")
+        completed.append(f"{scheme}://{parts.netloc}")
+    return completed
+
+
+def _is_loopback(host: str) -> bool:
+    """Returns whether a host is this machine. DNS is not asked, because its answer may change."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def header_source(
@@ -25,7 +78,7 @@ def header_source(
     """Returns a function that returns the headers which every request needs."""
     current_token = _token_source(token, token_file)
     if cluster_id and not is_visible_ascii(cluster_id):
-        raise ValueError(f"cluster_id must contain only visible ASCII, not {cluster_id!r}")
+        raise ValueError("cluster_id must contain only visible ASCII")
 
     def current_headers() -> dict[str, str]:
         headers = {}

@@ -53,19 +53,12 @@ class Origin(NamedTuple):
     def parse(
         cls, url: str, tls: TlsFiles | None, headers: Callable[[], Mapping[str, str]]
     ) -> Origin:
-        # This check comes first, because the next error would print the password.
-        if "@" in url:
-            raise ValueError("an endpoint must not contain a user or password: pass credential=")
-
+        """Parses a URL that `complete_urls` has returned."""
         parts = urlsplit(url)
-        is_address = parts.path in ("", "/") and not parts.query
-        if parts.scheme not in ("http", "https") or not parts.hostname or not is_address:
-            raise ValueError(f"{url!r} is not http://HOST:PORT or https://HOST:PORT")
-
         is_secure = parts.scheme == "https"
         port = parts.port or (443 if is_secure else 80)
         url = f"{parts.scheme}://{parts.netloc}"
-        return cls(url, parts.hostname, port, tls if is_secure else None, headers)
+        return cls(url, parts.hostname or "", port, tls if is_secure else None, headers)
 
 
 class Address(NamedTuple):
