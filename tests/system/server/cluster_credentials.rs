@@ -305,7 +305,7 @@ fn neither_a_backup_nor_a_look_at_a_lease_needs_an_admin_and_a_restore_has_the_t
             .map(|args| cluster.create(args));
     stdout(&cluster.run(&format!("credential revoke team {}", id(&leaked))));
 
-    let lease = json!({ "id": "held", "ttl_ms": 600_000 }).to_string();
+    let lease = json!({ "lease": "held", "ttl_ms": 600_000 }).to_string();
     let lock = json!({ "owner": "a", "lease": "held" }).to_string();
     for (call, body) in
         [("POST /v1/cp/leases", lease), ("PUT /v1/cp/names/team%2Flock", lock.clone())]

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use crate::clients::api::ApiWorkload;
 use crate::clients::applications::RunningApplications;
 use crate::clients::greedy::GreedyClient;
+use crate::clients::revocations::Revocations;
 use crate::full_registry;
 use crate::machines::{Ending, Process, simulate};
 use crate::rules::Coverage;
@@ -148,6 +149,8 @@ async fn run_all_phases(
     if let Some(outages) = &scenario.outages {
         workloads.extend(start_workload(scenario.mode));
         let _greedy = GreedyClient::start(&cluster, test, &servers, &scenario.settings);
+        let has_credentials = scenario.settings.has_credentials;
+        let _revocations = has_credentials.then(|| Revocations::start(&cluster, test));
         outages.check(&cluster, scenario.settings.memory).await?;
     }
 

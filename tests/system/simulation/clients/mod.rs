@@ -6,6 +6,7 @@
 //! - [`api`]: a client that sends every route and option of the API
 //! - [`greedy`], [`bulk`]: clients that take more than their share
 //! - [`abandoned`]: a client that never renews its leases
+//! - [`revocations`]: an admin who creates and revokes access tokens
 
 pub mod abandoned;
 pub mod api;
@@ -14,3 +15,4 @@ pub mod bulk;
 pub mod faults;
 pub mod greedy;
 mod guarantees;
+pub mod revocations;
