@@ -51,8 +51,8 @@ pub struct Newcomer {
     pub transport: PeerTransport,
     pub config: Arc<Config>,
     pub identity: Arc<IdentityStore>,
-    /// The cluster in which this node was before it lost its data.
-    pub former_cluster: Option<String>,
+    /// The cluster in which this node was before it lost its data, or why that is unknown.
+    pub former_cluster: Result<Option<String>, Arc<std::io::Error>>,
     pub name: String,
     /// This node's disk id.
     pub disk: u64,
@@ -362,7 +362,15 @@ impl Newcomer {
             ));
         }
 
-        if let (Some(id), Some(file)) = (&self.former_cluster, &self.config.cluster_id_file) {
+        if let (Err(error), Some(file)) = (&self.former_cluster, &self.config.cluster_id_file) {
+            return Some(format!(
+                "no seed is in a cluster, and server {name} will not bootstrap one, because it \
+                 cannot read from {} whether it has been in one: {error}. Make that file readable \
+                 or, for a new, empty cluster, delete it, and restart that server",
+                file.display()
+            ));
+        }
+        if let (Ok(Some(id)), Some(file)) = (&self.former_cluster, &self.config.cluster_id_file) {
             return Some(format!(
                 "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
                  been in the cluster {id}: mount its disk, add a server of that cluster to \

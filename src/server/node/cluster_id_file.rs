@@ -4,24 +4,32 @@
 //! `--cluster-id-file` survives that loss, and then keeps the node from bootstrapping a second
 //! cluster. The node may still join any cluster, such as one that was restored from a backup.
 
+use std::io::{self, ErrorKind};
+
 use quorate_input::Text;
 
 use super::config::Config;
 use crate::env::Env;
 
-/// Returns the id of the cluster in which this node has been, if it has recorded one.
-pub(super) async fn read(env: &Env, config: &Config) -> Option<String> {
-    let path = config.cluster_id_file.clone()?;
+/// Returns the id of the cluster in which this node has been. Only a missing file shows that there
+/// is none.
+pub(super) async fn read(env: &Env, config: &Config) -> io::Result<Option<String>> {
+    let Some(path) = config.cluster_id_file.clone() else { return Ok(None) };
     let disk = env.disk.clone();
-    let content = env.spawn_blocking(move || disk.read(&path)).await.ok()?.ok()?;
+    let reading = env.spawn_blocking(move || disk.read(&path));
+    let content = match reading.await.map_err(io::Error::other)? {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        result => result?,
+    };
+
     let id = quorate_input::trim(Text::decode(&content).as_lossy()).escape_debug().to_string();
-    if id.is_empty() { None } else { Some(id) }
+    if id.is_empty() { Err(io::Error::other("the file is empty")) } else { Ok(Some(id)) }
 }
 
 /// Records the id of this node's cluster. A node that cannot do so still serves.
 pub(super) async fn record(env: &Env, config: &Config, cluster: &str) {
     let Some(path) = config.cluster_id_file.clone() else { return };
-    if read(env, config).await.as_deref() == Some(cluster) {
+    if read(env, config).await.is_ok_and(|id| id.as_deref() == Some(cluster)) {
         return;
     }
 

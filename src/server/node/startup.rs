@@ -272,7 +272,7 @@ impl StartingNode {
             transport,
             config: self.config.clone(),
             identity: self.store.clone(),
-            former_cluster: cluster_id_file::read(&self.env, &self.config).await,
+            former_cluster: cluster_id_file::read(&self.env, &self.config).await.map_err(Arc::new),
             address: self.own_address(&identity),
             name: identity.name,
             disk: identity.disk,

@@ -202,6 +202,16 @@ fn t4_servers_that_have_recorded_their_cluster_never_bootstrap_another_one() {
         let reason = format!("has been in the cluster {lost}");
         until("the server says why it waits", || nodes.log(0).contains(&reason));
 
+        // Even root cannot read a link to itself.
+        nodes.kill_all();
+        for at in 0..servers {
+            let file = file(&(at + 1).to_string());
+            fs::remove_file(&file).unwrap();
+            std::os::unix::fs::symlink(&file, &file).unwrap();
+            nodes.restart(at);
+        }
+        until("the server waits for its file", || nodes.log(0).contains("cannot read from"));
+
         // This is the advice for a new, empty cluster.
         nodes.kill_all();
         for at in 0..servers {
