@@ -156,6 +156,10 @@ impl Reader {
         // Under the lock, the signal accounts for exactly the events before the new `end`.
         let readers = self.feed.readers();
         let first_wanted = self.signal.first_wanted.swap(NO_EVENT, Ordering::AcqRel);
+
+        // The first event gets its number before it is published, so only a renumbering under the
+        // lock cannot miss that.
+        self.next = self.feed.renumber(self.next);
         self.end = self.next.max(readers.published);
 
         // If no event is wanted, `first_wanted` is `u64::MAX`, and the reader skips to the end.
@@ -165,7 +169,6 @@ impl Reader {
     /// Returns up to `max` published events. The caller still has to filter them with
     /// [`select`](Self::select).
     pub fn read(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, Gone> {
-        self.seek(self.feed.renumber(self.next));
         self.skip();
         if self.next == self.end {
             return Ok(Vec::new());

@@ -239,3 +239,17 @@ fn m4_a_resumed_reader_lags_until_it_has_sent_what_it_missed() {
     assert_eq!(reader.follow(2), Ok(Vec::new()));
     assert_eq!(lag(), Duration::ZERO);
 }
+
+#[tokio::test]
+async fn a_reader_that_skips_while_the_first_event_is_renumbered_misses_nothing() {
+    let feed = Feed::new(1, 10);
+    let mut reader =
+        feed.reader(&Filter { names: [test_kit::text("x")].into(), ..Filter::default() });
+    feed.begin_at(100);
+    reader.skip();
+    assert_eq!(reader.next(), 100);
+
+    feed.append([about(Holder::Owner(test_kit::text("x"), test_kit::text("o")), Meta::empty())]);
+    feed.publish();
+    assert_eq!(reader.read(10).unwrap().len(), 1);
+}
