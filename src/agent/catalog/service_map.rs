@@ -179,6 +179,7 @@ impl ServiceMap {
     ) -> impl Iterator<Item = &'a CatalogMember> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
         keys.map(|(group, member)| self.services[group].members[member].as_ref())
+            .filter(|member| self.is_listed(member))
     }
 }
 
@@ -210,20 +211,18 @@ impl ServiceMap {
         let Some(service) = self.services.get_mut(group) else { return };
         let Some(removed) = service.members.remove(member) else { return };
 
-        self.index = next_index(self.index);
-        let lower = group.as_str().to_ascii_lowercase();
-        let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");
-        spellings.index = self.index;
+        let is_empty = service.members.is_empty();
+        let spellings = self.raise_index(group);
 
         // Forget a service without members. Its index must not go back, so the shared index of
         // absent services takes over.
-        if service.members.is_empty() {
-            self.services.remove(group);
+        if is_empty {
             spellings.groups.remove(group);
-        }
-        if spellings.groups.is_empty() {
-            self.spellings.remove(&lower);
-            self.absent_index = self.index;
+            if spellings.groups.is_empty() {
+                self.spellings.remove(&group.as_str().to_ascii_lowercase());
+                self.absent_index = self.index;
+            }
+            self.services.remove(group);
         }
 
         self.remove_derived(&removed);

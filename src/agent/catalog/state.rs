@@ -508,6 +508,16 @@ mod tests {
     }
 
     #[test]
+    fn a_withdrawn_member_is_not_found_by_its_machine() {
+        let mut state = current(everything());
+        state.insert(&member_of("web"));
+        assert_eq!(state.members_at("10.0.0.1").count(), 1);
+
+        state.services.restore_own(("web".parse().unwrap(), "10.0.0.1:80".parse().unwrap()));
+        assert_eq!(state.members_at("10.0.0.1").count(), 0);
+    }
+
+    #[test]
     fn g8_a_group_is_not_served_before_it_is_loaded() {
         let mut state = current(Subscription::default());
         state.demand.set_list(vec!["Web".parse().unwrap()]);
