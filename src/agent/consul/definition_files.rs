@@ -15,17 +15,16 @@
 //! meant to define, so that the loader can keep their registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::{fmt, fs};
 
 use quorate_client::AccessToken;
 use quorate_input::Text;
-use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::definitions::{read_separate_check, read_service};
-use super::fields::{BodyFields, normalise};
+use super::fields::{BodyFields, normalise, parse_unique};
 use super::response::ApiError;
 use crate::config::Config;
 use crate::registrations::{DefinitionId, DefinitionSource, LocalCheck, ServiceDefinition};
@@ -400,78 +399,7 @@ fn parse_settings(path: &str, content: Text) -> Result<Map<String, Value>, Strin
     let text = content.strict().map_err(|error| error.to_string())?;
     let invalid = |error| format!("invalid JSON: {error}; correct or delete the file");
 
-    let keys = UniqueKeys { are_fields: true };
-    keys.deserialize(&mut serde_json::Deserializer::from_str(&text)).map_err(invalid)?;
-    serde_json::from_str(&text).map_err(invalid)
-}
-
-/// Rejects JSON in which an object repeats a key. A parser keeps only the last value, and a service
-/// would be listed without one of its checks.
-#[derive(Clone, Copy)]
-struct UniqueKeys {
-    /// True if the keys are the names of fields, each of which has several spellings.
-    are_fields: bool,
-}
-
-impl<'de> DeserializeSeed<'de> for UniqueKeys {
-    type Value = ();
-
-    fn deserialize<D: de::Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for UniqueKeys {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let mut seen = BTreeSet::new();
-        while let Some(key) = object.next_key::<String>()? {
-            let name = if self.are_fields { normalise(&key) } else { key.clone() };
-            let are_fields = !["meta", "nodemeta", "header"].contains(&name.as_str());
-            if !seen.insert(name) {
-                return Err(de::Error::custom(format!(
-                    "{key:?} appears twice (several checks or services go in a list, as in \
-                     \"checks\": […])"
-                )));
-            }
-            object.next_value_seed(Self { are_fields })?;
-        }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(self)?.is_some() {}
-        Ok(())
-    }
-
-    fn visit_str<E>(self, _: &str) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
+    parse_unique(text.as_bytes()).map_err(invalid)
 }
 
 /// Returns whether a text contains an id in quotes.

@@ -8,10 +8,11 @@
 //! That call rejects any remaining field with a value other than zero, so that an unsupported
 //! feature is never silently ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
+use serde::de::{self, DeserializeOwned, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::duration;
@@ -30,7 +31,7 @@ struct Field {
 
 impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        serde_json::from_slice(body)
+        parse_unique(body)
             .map(Self::of)
             .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))
     }
@@ -158,4 +159,93 @@ fn is_zero_field(name: &str, value: &Value) -> bool {
         return value.is_null();
     }
     is_zero(value)
+}
+
+/// Parses JSON in which no object repeats a key.
+pub(super) fn parse_unique<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    UniqueKeys { are_fields: true }.deserialize(&mut serde_json::Deserializer::from_slice(json))?;
+    serde_json::from_slice(json)
+}
+
+/// Rejects JSON in which an object repeats a key. A parser keeps only the last value, and a service
+/// would be listed without one of its checks.
+#[derive(Clone, Copy)]
+struct UniqueKeys {
+    /// True if the keys are the names of fields, each of which has several spellings.
+    are_fields: bool,
+}
+
+impl<'de> DeserializeSeed<'de> for UniqueKeys {
+    type Value = ();
+
+    fn deserialize<D: de::Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for UniqueKeys {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
+        let mut seen = BTreeSet::new();
+        while let Some(key) = object.next_key::<String>()? {
+            let name = if self.are_fields { normalise(&key) } else { key.clone() };
+            let are_fields = !["meta", "nodemeta", "header"].contains(&name.as_str());
+            if !seen.insert(name) {
+                return Err(de::Error::custom(format!(
+                    "{key:?} appears twice (several checks or services go in a list, as in \
+                     \"checks\": […])"
+                )));
+            }
+            object.next_value_seed(Self { are_fields })?;
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        while list.next_element_seed(self)?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_may_not_repeat_a_field() {
+        for again in ["Check", "check"] {
+            let body = format!(r#"{{"Check":{{"TTL":"1s"}},"{again}":{{"TCP":"a:1"}}}}"#);
+            assert!(BodyFields::parse(body.as_bytes()).is_err(), "{body}");
+        }
+        assert!(BodyFields::parse(br#"{"Meta":{"a":"1","A":"2"}}"#).is_ok());
+    }
 }
