@@ -367,6 +367,8 @@ impl HttpConnection<'_> {
             .timer(IdleTimer::new(self.options.head_timeout))
             .header_read_timeout(self.options.head_timeout)
             .max_buf_size(HEAD_LEN_MAX)
+            // The buffer may grow beyond its limit in a single read.
+            .max_header_size(HEAD_LEN_MAX)
             // Tools like `nc` close their side after the request, and then read the response.
             .half_close(true);
 

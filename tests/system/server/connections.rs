@@ -42,7 +42,7 @@ fn every_complete_request_gets_a_response() {
     let nodes = Nodes::start(1, &[]);
     let register = request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#);
     let long = "x".repeat(12 << 20);
-    let cases: [(String, &[&str]); 13] = [
+    let cases: [(String, &[&str]); 14] = [
         (register.clone(), &["201"]),
         (register.repeat(3), &["200"; 3]),
         (request("PUT /nowhere", "{}") + &register, &["404", "200"]),
@@ -56,6 +56,7 @@ fn every_complete_request_gets_a_response() {
         ),
         ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(), &["505"]),
         (format!("GET /livez HTTP/1.1\r\nLong: {long}\r\n\r\n"), &["431"]),
+        (format!("GET /livez HTTP/1.1\r\nLong: {}\r\n\r\n", &long[..40_000]), &["431"]),
         (request("PUT /v1/cp/names/a", &long), &["413"]),
         (request("PUT /nowhere", &long), &["404"]),
         (request("GET /livez", &long), &["200"]),
