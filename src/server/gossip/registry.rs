@@ -131,8 +131,8 @@ impl Registry for GossipRegistry {
 
         // The command has taken effect, so nothing below may report it as not applied.
         self.runtime.await_clock_mark(timestamp, options.deadline).await;
-        let outcomes = std::slice::from_ref(&reply.value);
-        reply.provenance.acks = self.await_acks(operation, outcomes, options).await?;
+        let found_nothing = has_found_nothing(&action, &reply.value);
+        reply.provenance.acks = self.await_acks(operation, found_nothing, options).await?;
         Ok(reply)
     }
 
@@ -160,7 +160,12 @@ impl Registry for GossipRegistry {
         // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
         reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
         let operations = operations.into_iter().flatten();
-        reply.provenance.acks = self.await_acks(operations, &reply.value, options).await?;
+
+        // A deletion by prefix that finds nothing is an empty batch.
+        let mut results = actions.iter().zip(&reply.value);
+        let found_nothing = actions.is_empty()
+            || results.any(|(action, outcome)| has_found_nothing(action, outcome));
+        reply.provenance.acks = self.await_acks(operations, found_nothing, options).await?;
         Ok(reply)
     }
 
@@ -455,7 +460,7 @@ impl GossipRegistry {
     async fn await_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
-        outcomes: &[Outcome],
+        found_nothing: bool,
         options: &CommandOptions,
     ) -> Result<Option<(usize, usize)>, CommandFailure> {
         if options.acks <= 1 {
@@ -467,8 +472,7 @@ impl GossipRegistry {
             .map(|operation| (operation.incarnation, operation.number))
             .collect();
         // The retry of a delete finds nothing, although the delete may have only this one copy.
-        // For a deletion by prefix, that is an empty batch.
-        if outcomes.is_empty() || outcomes.iter().any(has_found_nothing) {
+        if found_nothing {
             wanted.merge(self.runtime.read_core().version());
         }
 
@@ -598,11 +602,13 @@ impl GossipRegistry {
     }
 }
 
-fn has_found_nothing(outcome: &Outcome) -> bool {
-    matches!(
-        outcome,
-        Outcome::Ended(DeleteOutcome::Before) | Outcome::Rejected(Rejection::NotFound)
-    )
+/// Returns whether a delete or a revocation has found nothing to end.
+fn has_found_nothing(action: &Action, outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Ended(DeleteOutcome::Before) | Outcome::Rejected(Rejection::NotFound) => true,
+        Outcome::Rejected(Rejection::LeaseUnknown) => matches!(action, Action::RevokeLease { .. }),
+        _ => false,
+    }
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.

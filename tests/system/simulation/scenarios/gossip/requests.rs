@@ -90,6 +90,9 @@ fn a8_a_write_with_too_few_acks_has_an_unknown_outcome() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
         let token = granted(cluster.execute(1, register("old", "o"), 3).await.value).token;
+        let create =
+            Action::CreateLease { lease: Some(text("l")), ttl_ms: 600_000, credential: None };
+        cluster.execute(1, create, 3).await;
         cluster.partition(&[1, 2]);
         cluster
             .wait("server 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
@@ -98,7 +101,8 @@ fn a8_a_write_with_too_few_acks_has_an_unknown_outcome() {
         // A retry finds its write done, and must not take that for success.
         let registry = &cluster.nodes[&1].gossip.registry;
         let unknown = Some(CommandFailure::Unknown(FailureReason::NoQuorum));
-        let deletes = [unregister("old", Some(token)), unregister("x", None)];
+        let revoke = Action::RevokeLease { lease: text("l"), by: None };
+        let deletes = [unregister("old", Some(token)), unregister("x", None), revoke];
         for write in [register("x", "o"), join("m", None)].into_iter().chain(deletes) {
             let call = || CommandOptions { acks: 3, ..CommandOptions::new(soon()) };
             assert_eq!(registry.execute(write.clone(), &call()).await.err(), unknown);
