@@ -41,6 +41,9 @@ const TICK_BITS: u32 = 16;
 /// Maximum accepted timestamp, in about the year 4199.
 pub const TIME_MAX: u64 = 1 << 62;
 
+/// The wall clock has jumped if it has gained this much at a time. Less is drift or rounding.
+const JUMP_MS_MIN: u64 = 5;
+
 /// The hybrid logical clock of one node. Each timestamp is greater than all that the node has
 /// issued, and all that it has seen up to the accepted maximum.
 ///
@@ -74,12 +77,27 @@ impl HybridClock {
     /// Observes a timestamp that another node has issued. The timestamp is capped, so that a faulty
     /// peer cannot push this clock to the end of its range.
     pub fn observe(&mut self, stamp: u64, now: Now) {
-        let monotonic = ticks(now.ms, now.extra_us);
-        let offset = stamp.min(TIME_MAX) as i64 - monotonic as i64;
-        let offset = self.offset.map_or(offset, |former| former.max(offset));
+        self.raise(stamp, now);
+        self.last = self.reading(now);
+    }
 
-        self.offset = Some(offset);
-        self.last = self.last.max(monotonic.saturating_add_signed(offset));
+    /// Keeps up with the wall clock between two timestamps. Returns whether it has jumped ahead.
+    pub(crate) fn follow_wall(&mut self, now: Now) -> bool {
+        let before = self.reading(now);
+        self.raise(ticks(now.wall_ms, now.wall_extra_us), now);
+        self.reading(now) >= before + Self::time_of(JUMP_MS_MIN)
+    }
+
+    /// Makes the clock run on from this timestamp, unless it is further already.
+    fn raise(&mut self, stamp: u64, now: Now) {
+        let offset = stamp.min(TIME_MAX) as i64 - ticks(now.ms, now.extra_us) as i64;
+        self.offset = self.offset.max(Some(offset));
+    }
+
+    /// Returns the clock's current time, without issuing a timestamp.
+    pub(crate) fn reading(&self, now: Now) -> u64 {
+        let monotonic = ticks(now.ms, now.extra_us);
+        self.last.max(self.offset.map_or(0, |offset| monotonic.saturating_add_signed(offset)))
     }
 
     /// Returns the first timestamp of a millisecond since the Unix epoch.

@@ -21,7 +21,7 @@
 //! [`ConflictView`] decides the two questions for it. [`RecordRetention`], at the end of the file,
 //! forgets old conflict records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use quorate_api::{ApToken, Holder, Name, Owner, UnixMillis};
@@ -39,6 +39,9 @@ const RETENTION_AFTER_ACK_MS: u64 = 3_600_000;
 /// The time by which two keep-alives must be apart to prove a live holder. Those that a client has
 /// abandoned may arrive late, but then arrive alone, or together when a paused node resumes.
 const KEEP_ALIVE_GAP_MS: u64 = 1_000;
+/// The time for which a member may have grants with and without a lease. The removal of the leased
+/// one may be on its way, and the member must not lose both.
+const UNLEASED_FOR_MS: u64 = 1_000;
 /// Maximum number of names examined in one batch.
 const NAMES_PER_BATCH_MAX: usize = 500;
 /// Maximum number of records that one tick drops to free memory.
@@ -58,6 +61,9 @@ pub struct ConflictResolver {
     last_retried: Option<Name>,
     /// The undecided names that have a twin.
     twins: BTreeMap<Name, KeepAliveCount>,
+    /// The grants without a lease whose members also have one with a lease, by the time at which
+    /// each is examined.
+    unleased: VecDeque<(u64, OpId)>,
 }
 
 /// The keep-alives that a winner's lease has had at this node since its name has had a twin.
@@ -108,6 +114,35 @@ impl ConflictResolver {
             self.undecided.remove(name);
         }
         self.resolve(names, node);
+    }
+
+    /// Removes a batch of the memberships without a lease whose members also have a live lease. A
+    /// node that had known of that lease would have rejected the join (protocol A7).
+    pub fn remove_unleased(&mut self, node: LeaseHandler) {
+        let due_ms = node.now.ms + UNLEASED_FOR_MS;
+        let changed = std::mem::take(&mut node.replica.map.grants.unleased_siblings);
+        self.unleased.extend(changed.into_iter().map(|id| (due_ms, id)));
+
+        let view = ConflictView { node: node.view() };
+        let grants = &node.replica.map.grants;
+        let due = self.unleased.iter().take_while(|(ms, _)| *ms <= node.now.ms);
+        let due_len = due.take(NAMES_PER_BATCH_MAX).count();
+
+        let mut removed = Vec::new();
+        for (_, id) in self.unleased.drain(..due_len).collect::<Vec<_>>() {
+            let slot = grants.get(id).and_then(|grant| grants.slot(&grant.holder));
+            let mut siblings = slot.into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
+            match siblings.find(|grant| grant.lease.is_some() && grants.visibility.is_active(grant))
+            {
+                Some(leased) if view.may_have_ended(leased) => {
+                    self.unleased.push_back((due_ms, id))
+                }
+                Some(_) => removed.push(id),
+                // If a hidden lease comes back, the member changes, and is examined again.
+                None => {}
+            }
+        }
+        node.replica.remove_all(&removed, &RemoveReason::Given, node.now);
     }
 
     /// Withdraws the losers for which this node is responsible, and remembers the names that have

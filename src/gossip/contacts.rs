@@ -19,7 +19,9 @@
 //! - the *arbiter* of a name, which is the node to ask before granting the name
 //!
 //! `contacts/pings.rs` gathers the evidence, and `contacts/routing.rs` picks the route to a peer.
+//! `contacts/peer_clock.rs` checks this node's clock against those of its peers.
 
+mod peer_clock;
 mod pings;
 mod routing;
 
@@ -29,6 +31,7 @@ use quorate_api::{Name, NodeId, PeerState, Provenance};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::peer_clock::PeerClock;
 use crate::certainty::Certainty;
 use crate::clock::Now;
 use crate::crdt::version_vector::{Fingerprint, Incarnation, VersionVector};
@@ -105,6 +108,7 @@ pub struct Peer {
     pub was_asked: bool,
     /// True if the peer has sent a message that no correct node would send.
     pub has_sent_invalid: bool,
+    clock: PeerClock,
     /// The number of consecutive pulls and pushes that timed out.
     timeouts: u32,
     /// The node that relays messages to the peer. `None` if they are sent directly.
@@ -192,6 +196,7 @@ impl Peer {
         if responding.is_some() && responding != self.incarnation {
             self.incarnation = responding;
             self.applied = VersionVector::default();
+            self.clock = PeerClock::default();
         }
 
         // A peer counts as alive only after this node has fetched its operations (protocol A5).

@@ -237,11 +237,22 @@ impl Core {
         self.contacts.ping_all(now, effects);
         self.peer_handler(now).update_liveness(effects);
 
+        // Peers learn from an operation that the wall clock has jumped ahead. If that were a
+        // client's write, it could beat a later one at another node.
+        let has_jumped = self.replica.clock.follow_wall(now);
+        if has_jumped && self.is_serving() && !self.contacts.peers_in_reach().is_empty() {
+            self.replica.announce_clock(now);
+        }
+
         // Each of these tasks does a limited amount of work, and continues in a later tick.
         self.end_leases(now);
         self.garbage.tick(&mut self.replica, &self.contacts, now, effects);
         let (conflicts, node) = self.conflict_resolver(now);
         conflicts.retry_some(node);
+        if self.is_serving() {
+            let (conflicts, node) = self.conflict_resolver(now);
+            conflicts.remove_unleased(node);
+        }
         self.replica.map.grants.recount_some();
         observe!(self.replica, Ticked { is_unfinished: self.is_unfinished });
 
@@ -619,6 +630,16 @@ impl Core {
         let is_valid = screen_message(from, &message, &self.replica, &mut self.contacts);
         if !is_valid {
             return;
+        }
+
+        // Leases that have expired while this node's clock stood still must end before its pong
+        // makes the peer trust their timers again (protocol A1).
+        if let Message::Ping(ping) = message
+            && let Some(lost_ms) = self.contacts.take_lost_ms(from, ping, now)
+        {
+            tracing::warn!(peer = from, lost_ms, "this machine was paused along with its clock");
+            self.own_deadlines.advance(lost_ms);
+            self.tick(now, effects);
         }
 
         observe!(self.replica, Received(from, &message));

@@ -38,7 +38,7 @@ const PROCESSES_MAX: usize = 1_000;
 /// negative.
 ///
 /// Invariants, regardless of what peers report:
-/// - `at_ms` never decreases, so a delayed pong cannot make a process look silent.
+/// - No pong decreases `at_ms`, so a delayed one cannot make a process look silent.
 /// - `in_reach_ms <= at_ms <= now`. A time in the future would keep a dead process alive.
 /// - `awaited_operation <= last_operation`, so if a faulty peer invents an operation, the next
 ///   correct heartbeat cancels the wait for it.
@@ -109,6 +109,14 @@ impl HeartbeatTable {
             let never_heard = LastHeard { at_ms: i64::MIN, ..LastHeard::default() };
             let heard = self.heard.entry(heartbeat.incarnation).or_insert(never_heard);
             heard.update(heartbeat, sent_ms, now);
+        }
+    }
+
+    /// Makes all heartbeats older by a time that this node's clock has missed.
+    pub fn age(&mut self, lost_ms: u64) {
+        for heard in self.heard.values_mut() {
+            heard.at_ms = heard.at_ms.saturating_sub_unsigned(lost_ms);
+            heard.in_reach_ms = heard.in_reach_ms.map(|ms| ms.saturating_sub_unsigned(lost_ms));
         }
     }
 

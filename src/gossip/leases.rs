@@ -56,7 +56,7 @@ const CHECK_PERIOD_MS: u64 = 60_000;
 /// - Each deadline has exactly one entry in `checks`. A timer without a check would never expire,
 ///   and its lease would hold its names forever.
 /// - A deadline never gets earlier, because the response to a keep-alive has guaranteed it to a
-///   client.
+///   client. It only makes up for time that the clock has missed.
 /// - A deadline may outlast its timer, for example after a revocation. The next check drops it.
 #[derive(Debug, Default)]
 pub struct OwnDeadlines {
@@ -93,6 +93,13 @@ impl OwnDeadlines {
             former.is_some_and(|former_ms| former_ms <= deadline_ms),
             "the deadline of timer {number} moved from {former:?} to {deadline_ms}"
         );
+    }
+
+    /// Brings all deadlines forward by a time that this node's clock has missed.
+    pub fn advance(&mut self, lost_ms: u64) {
+        let earlier = |ms: u64| ms.saturating_sub(lost_ms);
+        self.deadlines_ms.values_mut().for_each(|ms| *ms = earlier(*ms));
+        self.checks = self.checks.iter().map(|(ms, number)| (earlier(*ms), *number)).collect();
     }
 
     fn has_due_check(&self, now: Now) -> bool {

@@ -172,7 +172,7 @@ pub struct OperationsPage {
     pub more: bool,
     /// True if the sender is sure (protocol A15).
     pub is_sure: bool,
-    /// The latest timestamp that the sender has issued or seen.
+    /// The time of the sender's hybrid logical clock.
     pub hlc: u64,
 }
 
@@ -182,7 +182,7 @@ pub struct StatePage {
     /// The id of the request.
     pub id: u64,
     pub delta: Box<MapDelta>,
-    /// The latest timestamp that the sender has issued or seen.
+    /// The time of the sender's hybrid logical clock.
     pub hlc: u64,
 }
 

@@ -113,7 +113,7 @@ impl PageSender<'_> {
         let delta = Box::new(self.replica.map.page_for(receiver, after, page_bytes));
         let is_last_page = delta.upto.is_none();
 
-        let page = StatePage { id, delta, hlc: self.replica.clock.last() };
+        let page = StatePage { id, delta, hlc: self.replica.clock.reading(self.now) };
         effects.push(self.contacts.post(to, Message::State(page)));
         if !is_last_page {
             self.note_full_window(to);
@@ -171,7 +171,7 @@ impl PageSender<'_> {
                 operations,
                 more: has_more,
                 is_sure: self.contacts.certainty.is_sure(self.now),
-                hlc: self.replica.clock.last(),
+                hlc: self.replica.clock.reading(self.now),
             });
             if !has_more {
                 break;

@@ -119,10 +119,18 @@ impl Replica {
             // A client has deleted by a forged fencing token that contains this number, or another
             // operation refers to the number ahead of time (protocol T5). A grant with this number
             // could be removed as soon as it is created, so a no-op uses the number up.
-            let no_op =
-                Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given };
-            self.commit(no_op);
+            self.commit_no_op(stamp);
         }
+    }
+
+    /// Tells the peers the time of this node's clock.
+    pub fn announce_clock(&mut self, now: Now) {
+        let stamp = self.next_stamp(now);
+        self.commit_no_op(stamp);
+    }
+
+    fn commit_no_op(&mut self, stamp: Stamp) {
+        self.commit(Operation::Remove { stamp, grants: Vec::new(), reason: RemoveReason::Given });
     }
 
     /// Applies an operation of this process, whose stamp must come from

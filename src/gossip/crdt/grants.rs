@@ -107,6 +107,8 @@ pub struct GrantTable {
     pub changes: u64,
     /// The changed names that are *contested*: they have grants of several owners or leases.
     changed_contested: BTreeSet<Name>,
+    /// The grants without a lease of the changed members that also have a grant with one.
+    pub unleased_siblings: BTreeSet<OpId>,
     /// Covers every grant of a name that this incarnation has removed (protocol A16).
     pub removed_names: VersionVector,
 
@@ -428,6 +430,10 @@ impl GrantTable {
         let digested_after = slot.digested();
         let is_contested = slot.is_contested();
         let is_empty = slot.grants.is_empty();
+        if is_contested && matches!(holder, Holder::Member(..)) {
+            let unleased = slot.grants.iter().filter(|held| held.grant.lease.is_none());
+            self.unleased_siblings.extend(unleased.map(|held| held.grant.id));
+        }
 
         self.update_digests(&digested_before, &digested_after);
         self.update_totals(holder, fingerprint_before, fingerprint_after);

@@ -262,6 +262,15 @@ impl TestCluster {
         }
     }
 
+    /// Pauses a process along with its monotonic clock, and resumes it.
+    pub fn freeze(&mut self, node: NodeId, meanwhile: impl FnOnce(&mut Self)) {
+        let from_ms = self.now_ms;
+        self.pause(node);
+        meanwhile(self);
+        *self.began_ms.get_mut(&node).unwrap() += self.now_ms - from_ms;
+        self.resume();
+    }
+
     /// Returns the nodes that serve clients.
     pub fn serving(&self) -> Vec<NodeId> {
         (1..=self.size)

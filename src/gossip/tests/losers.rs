@@ -4,6 +4,7 @@ use quorate_api::{
     Action, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page, Query,
     QueryResult, RecordId, Rejection, UnixMillis,
 };
+use test_kit::text;
 
 use super::cluster::{SimConfig, TestCluster, granted, whereis};
 use crate::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
@@ -358,4 +359,33 @@ fn one_grant_that_two_nodes_withdraw_has_one_record() {
         (1, 0),
         "the record stays acknowledged"
     );
+}
+
+#[test]
+fn a7_a_join_without_a_lease_does_not_make_a_leased_member_permanent() {
+    let leave = Action::Leave { group: text("g"), member: text("m"), token: None };
+    let join =
+        |lease| Action::Join { group: text("g"), member: text("m"), meta: text("{}"), lease };
+
+    // If the leased member has left before the second join, that join has to stay.
+    for (partition_ms, leaves) in [(0, false), (6_000, false), (0, true), (6_000, true)] {
+        let mut cluster = healthy_cluster(3);
+        let lease = cluster.lease(1, 3_000);
+        if partition_ms > 0 {
+            cluster.partition(&[&[1], &[2, 3]]);
+        }
+        granted(cluster.execute(1, join(Some(lease.clone()))));
+        if leaves {
+            cluster.execute(1, leave.clone());
+        }
+        granted(cluster.execute(2, join(None)));
+        cluster.run_keeping(partition_ms, 1, &lease);
+        cluster.heal();
+        cluster.run_keeping(3_000, 1, &lease);
+
+        let is_listed = |cluster: &TestCluster| [1, 2, 3].map(|node| cluster.status(node).members);
+        assert_eq!(is_listed(&cluster), [1; 3]);
+        cluster.run(5_000);
+        assert_eq!(is_listed(&cluster), [u64::from(leaves); 3], "{partition_ms} ms, {leaves}");
+    }
 }

@@ -15,6 +15,7 @@ mod bounded_steps;
 mod bridge;
 mod certainty;
 mod charges;
+mod clocks;
 mod cluster;
 mod final_check;
 mod formats;
