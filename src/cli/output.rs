@@ -34,14 +34,8 @@ pub(super) fn print_json(json: &[u8]) {
     println!("{}", String::from_utf8_lossy(json));
 }
 
-/// Prints the outcome of a write, with its notes. `before` is the entry that preceded the write, if
-/// that is known.
-pub(super) fn print_outcome(
-    action: &Action,
-    reply: &Reply<Outcome>,
-    before: Option<&Entry>,
-    format: Format,
-) -> Exit {
+/// Prints the outcome of a write, with its notes.
+pub(super) fn print_outcome(action: &Action, reply: &Reply<Outcome>, format: Format) -> Exit {
     // A takeover never asks for a reservation, so its user needs no note.
     let wants_free_name =
         matches!(action, Action::Register { condition: Condition::Free | Condition::Absent, .. });
@@ -53,7 +47,7 @@ pub(super) fn print_outcome(
         return print_outcome_json(action, &reply.value);
     }
 
-    let exit = print_outcome_text(action, &reply.value, before, reply.revision.mode());
+    let exit = print_outcome_text(action, &reply.value, reply.revision.mode());
     if exit == Exit::Yes {
         print_provenance(&reply.provenance);
     }
@@ -76,12 +70,7 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
 }
 
 /// Prints the outcome of a write as text, without the notes on its provenance.
-pub(super) fn print_outcome_text(
-    action: &Action,
-    outcome: &Outcome,
-    before: Option<&Entry>,
-    mode: Mode,
-) -> Exit {
+pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
             println!("{}, fencing token {}", describe(entry), entry.token);
@@ -93,7 +82,13 @@ pub(super) fn print_outcome_text(
                 );
             }
         }
-        Outcome::Held { entry } => println!("{}", describe_held(entry, before)),
+        // The response does not tell whether the metadata has changed, so show what it is now.
+        Outcome::Held { entry } => println!(
+            "{}, fencing token {}; metadata is {}",
+            describe(entry),
+            entry.token,
+            entry.meta.as_str()
+        ),
         Outcome::LeaseCreated { lease, ttl_ms } => println!("lease {lease}, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => {
             println!("lease {lease} already exists, {ttl_ms} ms")
@@ -117,33 +112,6 @@ pub(super) fn print_outcome_text(
         }
     }
     Exit::Yes
-}
-
-/// Describes a write that has kept a grant. The response does not tell whether it has changed the
-/// metadata or the lease, so that takes a comparison with the entry before the write.
-fn describe_held(entry: &Entry, before: Option<&Entry>) -> String {
-    let Entry { token, meta, lease, .. } = entry;
-    let Some(before) = before.filter(|before| before.token == *token) else {
-        return format!(
-            "{}, fencing token {token}; metadata is {}",
-            describe(entry),
-            meta.as_str()
-        );
-    };
-
-    let [old_lease, lease] =
-        [&before.lease, lease].map(|lease| lease.as_ref().map_or("none", |id| id.as_str()));
-    let mut changes = String::new();
-    for (what, old, new) in
-        [("metadata", before.meta.as_str(), meta.as_str()), ("lease", old_lease, lease)]
-    {
-        if old != new {
-            changes += &format!("; {what} changed from {old} to {new}");
-        }
-    }
-
-    let already = if changes.is_empty() { " already" } else { "" };
-    format!("{}{already}, fencing token {token}{changes}", describe(entry))
 }
 
 /// Prints the result of a query.

@@ -137,6 +137,19 @@ impl Client {
         self.call(Call::execute(self.mode, action)).await
     }
 
+    /// Executes a registration or a join in `cp`, and keeps the metadata if the owner or member
+    /// already has the entry. Before cluster version 4, and in `ap`, the request is malformed.
+    pub async fn execute_keeping_meta(&self, action: &Action) -> Result<Reply<Outcome>, Error> {
+        let mut call = Call::execute(self.mode, action);
+        let encode = call.request;
+        call.request = Box::new(move |options| {
+            let mut request = encode(options)?;
+            request.path.push_str("&keep_meta=true");
+            Ok(request)
+        });
+        self.call(call).await
+    }
+
     /// Runs one query in this client's mode. If the server is unsure, briefly tries the other
     /// servers for a sure response.
     pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {

@@ -62,6 +62,11 @@ pub trait Registry: Send + Sync + 'static {
         None
     }
 
+    /// `cp`: returns the cluster version that this node has applied, if it is running.
+    fn cluster_version(&self) -> Option<u16> {
+        None
+    }
+
     /// Executes one query.
     async fn query(
         &self,
@@ -215,12 +220,22 @@ pub struct CommandOptions {
     pub by: Option<CredentialName>,
     /// `cp`: the epoch that orders the command after its client's abandoned attempts (protocol C6).
     pub epoch: Option<LeaseEpoch>,
+    /// `cp`: whether an owner or member that already has the entry keeps its metadata.
+    pub keeps_metadata: bool,
 }
 
 impl CommandOptions {
     /// Returns the default options.
     pub fn new(deadline: Instant) -> Self {
-        Self { deadline, forward: true, acks: 1, reserves: true, by: None, epoch: None }
+        Self {
+            deadline,
+            forward: true,
+            acks: 1,
+            reserves: true,
+            by: None,
+            epoch: None,
+            keeps_metadata: false,
+        }
     }
 }
 

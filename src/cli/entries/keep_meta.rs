@@ -1,7 +1,8 @@
 //! `register` and `join` without `--meta`, which preserve the entry's current metadata.
 //!
-//! Over HTTP, every write replaces the metadata. These commands therefore write nothing if the
-//! entry is already as requested, and otherwise copy its metadata into the write.
+//! These commands write nothing if the entry is already as requested. Otherwise a server of `cp`
+//! keeps the metadata as it applies the write. In `ap`, and before cluster version 4, servers
+//! cannot do that, so the commands copy the metadata that they have read into the write.
 //!
 //! The metadata may change between the read and the write. Where the API allows it, the user's
 //! condition is therefore *tightened* to a compare-and-set. For example, `register db --owner a
@@ -11,34 +12,25 @@
 
 use std::time::Instant;
 
-use quorate_api::{Action, Condition, Entry, Outcome, Owner, Query, QueryResult, Rejection, Reply};
-use quorate_client::{Client, Error};
-
-/// The reply to a write, and the entry as it was last seen before the write.
-type Written = (Reply<Outcome>, Option<Entry>);
-
-/// Returns the entry that a registration or a join is about to write, in order to report what has
-/// changed. The write does not depend on it, so the read gets only a part of the timeout.
-pub(crate) async fn try_read(client: &Client, action: &Action) -> Option<Entry> {
-    let client = client.without_retries().with_timeout(client.options().timeout / 10);
-    match client.query(&lookup(action)?).await.ok()?.value {
-        QueryResult::Entry(entry) => Some(entry),
-        _ => None,
-    }
-}
+use quorate_api::{
+    Action, Code, Condition, Entry, Mode, Outcome, Owner, Query, QueryResult, Rejection, Reply,
+};
+use quorate_client::{Cause, Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
-pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Written, Error> {
+pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
     let deadline = Instant::now() + client.options().timeout;
 
     // A name that should be free is not looked up, because the rejection of the first write
     // contains its entry.
-    let query = match action {
-        Action::Register { condition: Condition::Free | Condition::Absent, .. } => None,
-        _ => lookup(action),
-    };
-    let Some(query) = query else {
-        return write(client, action, None, deadline).await;
+    let query = match action.clone() {
+        Action::Join { group, member, .. } => Query::Membership { group, member, token: None },
+        Action::Register { name, condition, .. }
+            if !matches!(condition, Condition::Free | Condition::Absent) =>
+        {
+            Query::Whereis { name, token: None }
+        }
+        _ => return write(client, action, None, deadline).await,
     };
     let Reply { value, revision, provenance } = client.query(&query).await.map_err(not_applied)?;
     let QueryResult::Entry(current) = value else {
@@ -46,19 +38,8 @@ pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Written,
     };
 
     match outcome_without_write(client, action, &current) {
-        Some(outcome) => Ok((Reply { value: outcome, revision, provenance }, Some(current))),
+        Some(outcome) => Ok(Reply { value: outcome, revision, provenance }),
         None => write(client, action, Some(current), deadline).await,
-    }
-}
-
-/// Returns the query for the current entry.
-fn lookup(action: &Action) -> Option<Query> {
-    match action.clone() {
-        Action::Register { name, .. } => Some(Query::Whereis { name, token: None }),
-        Action::Join { group, member, .. } => {
-            Some(Query::Membership { group, member, token: None })
-        }
-        _ => None,
     }
 }
 
@@ -101,33 +82,45 @@ async fn write(
     action: &Action,
     mut current: Option<Entry>,
     deadline: Instant,
-) -> Result<Written, Error> {
+) -> Result<Reply<Outcome>, Error> {
     loop {
         let attempt = Attempt::new(action, current.as_ref());
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        let reply = client.with_timeout(time_left).execute(&attempt.action).await?;
+        let timed = || client.with_timeout(deadline.saturating_duration_since(Instant::now()));
+
+        // No condition protects the metadata, so the server has to keep it, if it can.
+        if !attempt.is_tightened && client.mode() == Mode::Cp {
+            match timed().execute_keeping_meta(action).await {
+                Err(error @ Error::NotApplied(_)) if is_malformed(&error) => {}
+                result => return result,
+            }
+        }
+        let reply = timed().execute(&attempt.action).await?;
 
         // The reply is final, unless a condition has failed that the user did not ask for.
         if !attempt.is_tightened {
-            return Ok((reply, current));
+            return Ok(reply);
         }
         current = match &reply.value {
             Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
             Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
-            _ => return Ok((reply, current)),
+            _ => return Ok(reply),
         };
 
         // The entry in the rejection may make another attempt unnecessary.
         if let Some(entry) = &current
             && let Some(outcome) = outcome_without_write(client, action, entry)
         {
-            return Ok((Reply { value: outcome, ..reply }, current));
+            return Ok(Reply { value: outcome, ..reply });
         }
 
         if Instant::now() >= deadline {
-            return Ok((reply, current));
+            return Ok(reply);
         }
     }
+}
+
+fn is_malformed(error: &Error) -> bool {
+    matches!(error.cause(), Some(Cause::Rejected { code: Code::Malformed, .. }))
 }
 
 /// The user's action, adapted to the entry as it was last seen.

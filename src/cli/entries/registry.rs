@@ -5,7 +5,7 @@
 //! checks the flags against the mode (`cp` or `ap`), and translates them into an [`Operation`].
 //! [`execute`] then sends the requests and prints the response.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_api::{
@@ -332,20 +332,12 @@ fn parse_token(mode: Mode, text: Option<String>) -> Result<Option<Token>, UsageE
 async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exit {
     let client = &client.with_options(command.options);
     match command.operation {
-        Operation::Write(action) => {
-            let started = Instant::now();
-            let before = match format {
-                Format::Text => keep_meta::try_read(client, &action).await,
-                Format::Json => None,
-            };
-            let time_left = client.options().timeout.saturating_sub(started.elapsed());
-            match client.with_timeout(time_left).execute(&action).await {
-                Ok(reply) => print_outcome(&action, &reply, before.as_ref(), format),
-                Err(error) => connect::report(&error),
-            }
-        }
+        Operation::Write(action) => match client.execute(&action).await {
+            Ok(reply) => print_outcome(&action, &reply, format),
+            Err(error) => connect::report(&error),
+        },
         Operation::WriteKeepingMeta(action) => match keep_meta::execute(client, &action).await {
-            Ok((reply, before)) => print_outcome(&action, &reply, before.as_ref(), format),
+            Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
         },
         Operation::Query(query) => match run_query(client, query.clone()).await {

@@ -104,7 +104,7 @@ fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Forma
 
     let mut worst_exit = Exit::Yes;
     for (action, outcome) in actions.iter().zip(&reply.value) {
-        let exit = print_outcome_text(action, outcome, None, reply.revision.mode());
+        let exit = print_outcome_text(action, outcome, reply.revision.mode());
         worst_exit = worst_exit.max(exit);
     }
     print_provenance(&reply.provenance);

@@ -115,7 +115,7 @@ fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
     connect.call(
         Intent::Write,
         async |client| client.execute(action).await,
-        |reply, format| print_outcome(action, reply, None, format),
+        |reply, format| print_outcome(action, reply, format),
     )
 }
 

@@ -57,6 +57,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
     let actions = read_actions(&request, body)?;
     let epoch = request.read_epoch(&actions)?;
+    request.check_version(epoch.as_ref(), options).await?;
     let retry = Retry::for_actions(&actions, epoch.as_ref());
 
     let mut result =

@@ -18,8 +18,8 @@ use utoipa::openapi::schema::Array;
 
 use super::openapi::MEMBERSHIP;
 use super::params::{
-    AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN,
-    WRITE_OPTIONS,
+    AFTER, ENTRY_OPTIONS, GROUP, KEEP_META, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param,
+    TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
@@ -129,7 +129,7 @@ fn join_route() -> Route {
             "Joining again updates the metadata and the lease, and keeps the fencing token. A join \
              without a lease is rejected if the member has one.",
         )
-        .params(&[GROUP, MEMBER])
+        .params(&[GROUP, MEMBER, KEEP_META])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .optional_body::<JoinBody>()

@@ -24,8 +24,8 @@ use quorate_api::{
 
 use super::openapi::NAME_ENTRY;
 use super::params::{
-    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, RESERVE,
-    TOKEN, WRITE_OPTIONS,
+    self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params,
+    RESERVE, TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
@@ -98,7 +98,7 @@ fn register_route() -> Route {
              changes, and the fencing token stays the same. With `ttl_ms` every request has a new \
              lease, so a repeated request finds the name taken.",
         )
-        .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE])
+        .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE, KEEP_META])
         .params(WRITE_OPTIONS)
         .params(&[IF_MATCH, IF_NONE_MATCH])
         .with_epoch()

@@ -143,6 +143,12 @@ pub const RESERVE: Param = Param::query(
      only for a name that no other client can want.",
 );
 
+pub const KEEP_META: Param = Param::query(
+    "keep_meta",
+    Kind::Flag,
+    "`cp`: if this owner or member already has the entry, keep its metadata, and ignore `meta`.",
+);
+
 const CONSISTENCY: Param = Param::query(
     "consistency",
     Kind::OneOf(&["linearizable", "stale", "local", "quorum"]),
@@ -330,7 +336,7 @@ impl<'q> Params<'q> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
     }
 
-    /// Reads the [`WRITE_OPTIONS`], and [`RESERVE`] if the route has it.
+    /// Reads the [`WRITE_OPTIONS`], and [`RESERVE`] and [`KEEP_META`] if the route has them.
     pub fn write_options(&mut self) -> Result<WriteOptions, RequestError> {
         let acks = self.number(&ACKS)?;
         if acks.is_some() && self.mode == Mode::Cp {
@@ -346,7 +352,15 @@ impl<'q> Params<'q> {
             ));
         }
 
+        let keeps_metadata = self.optional_flag(&KEEP_META)?;
+        if keeps_metadata.is_some() && self.mode == Mode::Ap {
+            return Err(RequestError::malformed(
+                "keep_meta= is only valid in cp: read the entry, and send its metadata",
+            ));
+        }
+
         Ok(WriteOptions {
+            keeps_metadata: keeps_metadata.unwrap_or(false),
             deadline: self.deadline()?,
             forward: self.may_forward()?,
             acks: acks.map_or(1, |acks| acks as usize),

@@ -100,10 +100,31 @@ impl HttpRequest {
     /// Executes a command, and returns the response.
     pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
         let epoch = self.read_epoch(slice::from_ref(&action))?;
+        self.check_version(epoch.as_ref(), options).await?;
         let retry = Retry::for_actions(slice::from_ref(&action), epoch.as_ref());
         let result =
             self.service().execute(self.caller(), self.mode, action, epoch, options).await?;
         Ok(self.command_response(result, retry))
+    }
+
+    /// Rejects a write that needs cluster version 4 before the upgrade. The leader would reject it
+    /// too (protocol V2), but with an error that asks for a retry.
+    pub async fn check_version(
+        &self,
+        epoch: Option<&LeaseEpoch>,
+        options: WriteOptions,
+    ) -> Result<(), RequestError> {
+        let feature = match epoch {
+            Some(_) => "Quorate-Epoch",
+            None if options.keeps_metadata => "keep_meta=",
+            None => return Ok(()),
+        };
+        if self.service().lacks_version_4(self.caller(), options.deadline).await? {
+            return Err(RequestError::malformed(format!(
+                "{feature} needs cluster version 4: leave it out, or run `quorate cluster upgrade`"
+            )));
+        }
+        Ok(())
     }
 
     /// Reads the epoch of a write with these commands. `ap` enforces none (protocol C6).
@@ -146,6 +167,7 @@ impl HttpRequest {
             ));
         }
         check_ttl(ttl_ms)?;
+        self.check_version(None, options).await?;
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result = Box::pin(self.service().acquire(

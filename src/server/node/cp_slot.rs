@@ -162,6 +162,10 @@ impl Registry for CpSlot {
         Mode::Cp
     }
 
+    fn cluster_version(&self) -> Option<u16> {
+        self.get()?.registry.cluster_version()
+    }
+
     fn new_lease_id(&self) -> Option<LeaseId> {
         self.get()?.registry.new_lease_id()
     }

@@ -45,6 +45,8 @@ pub struct Write {
     pub epoch: Option<LeaseEpoch>,
     /// The revision from which the table continues, if it has never changed (protocol C11).
     pub first_revision: Option<u64>,
+    /// True if an owner or member that already has the entry keeps its metadata.
+    pub keeps_metadata: bool,
     /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
     pub defers_release: bool,
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
@@ -87,7 +89,9 @@ impl LogCommand {
     pub fn min_version(&self) -> u16 {
         match self.writes() {
             _ if matches!(self, Self::Credentials(_)) => v4::VERSION,
-            [] | [Write { epoch: None, first_revision: None, .. }] => v3::VERSION,
+            [] | [Write { epoch: None, first_revision: None, keeps_metadata: false, .. }] => {
+                v3::VERSION
+            }
             _ => v4::VERSION,
         }
     }

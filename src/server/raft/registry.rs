@@ -100,6 +100,10 @@ impl Registry for RaftRegistry {
         Mode::Cp
     }
 
+    fn cluster_version(&self) -> Option<u16> {
+        Some(self.view.cluster_version())
+    }
+
     /// Returns a random decimal number, so that two nodes are unlikely to choose the same id.
     fn new_lease_id(&self) -> Option<LeaseId> {
         Some(self.env.random().to_string().parse().expect("digits make an id"))
@@ -286,7 +290,12 @@ impl RaftRegistry {
         let may_be_first = self.counts_from_clock && self.view.now().table.revision() == 0;
         let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
 
-        let write = Write { first_revision, defers_release, ..write };
+        let write = Write {
+            first_revision,
+            defers_release,
+            keeps_metadata: options.keeps_metadata,
+            ..write
+        };
         Proposal::encode(&write.into(), self.view.cluster_version())
     }
 

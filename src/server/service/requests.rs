@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Outcome, Owner, Query, QueryResult,
-    Recipient, Rejection, Reply, Revision, WatchRequest,
+    Action, Consistency, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Outcome, Owner, Page,
+    Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -47,6 +47,8 @@ pub struct WriteOptions {
     /// `ap`: whether to reserve a free name at its *arbiter*, a node chosen by hashing the name, so
     /// that two nodes do not grant the name together (protocol A16).
     pub reserves: bool,
+    /// `cp`: whether an owner or member that already has the entry keeps its metadata.
+    pub keeps_metadata: bool,
 }
 
 impl WriteOptions {
@@ -56,12 +58,32 @@ impl WriteOptions {
         caller: &Principal,
         epoch: Option<LeaseEpoch>,
     ) -> Result<CommandOptions, Forbidden> {
-        let Self { deadline, forward, acks, reserves } = self;
-        Ok(CommandOptions { deadline, forward, acks, reserves, by: caller.lease_scope()?, epoch })
+        let Self { deadline, forward, acks, reserves, keeps_metadata } = self;
+        let by = caller.lease_scope()?;
+        Ok(CommandOptions { deadline, forward, acks, reserves, by, epoch, keeps_metadata })
     }
 }
 
 impl Service {
+    /// Returns whether the version of the cluster is certainly below 4.
+    pub async fn lacks_version_4(
+        &self,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<bool, Forbidden> {
+        caller.lease_scope()?;
+        let registry = self.registry(Mode::Cp);
+        let is_old = || registry.cluster_version().is_some_and(|version| version < 4);
+        if !is_old() {
+            return Ok(false);
+        }
+
+        // This node may have yet to apply the upgrade, which it does before a linearizable read.
+        let page = Page { limit: 1, ..Default::default() };
+        let options = QueryOptions::new(deadline, Consistency::Linearizable);
+        Ok(registry.query(Query::Groups { page }, &options).await.is_ok() && is_old())
+    }
+
     /// Applies one command. The credential in a command about a lease is replaced by the client's.
     pub async fn execute(
         &self,

@@ -61,18 +61,18 @@ fn a_free_name_that_is_granted_without_a_reservation_comes_with_a_note() {
 }
 
 #[test]
-fn a_write_says_what_it_has_changed() {
+fn a_repeated_write_shows_the_resulting_metadata() {
     let nodes = Nodes::start(1, &[]);
     for mode in ["cp", "ap"] {
         for (command, text) in [
             (r#"register a --owner ops --meta {"n":1}"#, "a is owned by ops, "),
-            (r#"register a --owner ops --meta {"n":1}"#, "a is owned by ops already, "),
-            (r#"register a --owner ops --meta {}"#, r#"; metadata changed from {"n":1} to {}"#),
+            (r#"register a --owner ops --meta {"n":1}"#, r#"; metadata is {"n":1}"#),
+            (r#"register a --owner ops --meta {}"#, "; metadata is {}"),
             ("lease create --ttl 10m --id shift", ""),
             ("join web a", "a is in web, "),
-            (r#"join web a --meta {"n":1}"#, r#"; metadata changed from {} to {"n":1}"#),
+            (r#"join web a --meta {"n":1}"#, r#"; metadata is {"n":1}"#),
             // In `ap`, another lease makes a new grant.
-            ("join web a --lease shift", if mode == "cp" { "from none to shift" } else { "web, " }),
+            ("join web a --lease shift", if mode == "cp" { r#"is {"n":1}"# } else { "web, " }),
         ] {
             let command = format!("{command} --mode {mode} --timeout-ms 20000");
             expect(nodes.http_port(0), &Vec::from_iter(command.split(' ')), 0, text);
@@ -128,7 +128,7 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
             0,
             "billing is owned by a, fencing token ",
         );
-        expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "already");
+        expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "; metadata is {}");
         expect(
             one,
             &at(&["register", "billing", "--owner", "b"]),

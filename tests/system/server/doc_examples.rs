@@ -340,9 +340,10 @@ fn is_as_printed(printed: &str, real: &str) -> bool {
             .all(|(printed, real)| fits(&plain(printed), &plain(real)))
 }
 
-/// Normalises the parts of a line that vary between runs: timestamps, column widths, and `already`
-/// after a retried command.
+/// Normalises the parts of a line that vary between runs: timestamps, column widths, and what a
+/// retried command adds.
 fn plain(line: &str) -> String {
+    let line = line.split_once("; metadata is ").map_or(line, |(entry, _)| entry);
     let line = line.replace(" already", "").split_whitespace().collect::<Vec<_>>().join(" ");
     let words = line.split_inclusive([' ', '"']);
     let is_time = |word: &str| word.trim_end_matches([' ', '"']).parse::<jiff::Timestamp>().is_ok();

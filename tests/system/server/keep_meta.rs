@@ -51,10 +51,14 @@ fn the_same_owner_or_member_keeps_its_metadata_unless_new_metadata_is_given() {
 fn concurrent_metadata_updates_are_not_lost() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
+    run(port, "cp", "lease create --ttl 10m --id one", 0);
+    run(port, "cp", "lease create --ttl 10m --id two", 0);
     for (command, path, mut body) in [
         ("register config --owner a", "/v1/cp/names/config", json!({"owner": "a"})),
         ("register config --owner a --if-match *", "/v1/cp/names/config", json!({"owner": "a"})),
+        ("register config --owner a --takeover", "/v1/cp/names/config", json!({"owner": "a"})),
         ("join web a", "/v1/cp/groups/web/members/a", json!({})),
+        ("join web a --lease one", "/v1/cp/groups/web/members/a", json!({"lease": "two"})),
     ] {
         run(port, "cp", command, 0);
         let commands =

@@ -120,3 +120,29 @@ fn the_backup_of_each_release_is_restored() {
         });
     }
 }
+
+#[test]
+fn v2_what_needs_version_4_is_malformed_until_the_upgrade() {
+    let release =
+        releases().into_iter().find(|release| release.ends_with("release-0.6.0")).unwrap();
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+    unpack(&release.join("data.tar.gz"), &nodes.data(0));
+    nodes.restart(0);
+    nodes.wait_ready(0);
+
+    let port = nodes.http_port(0);
+    let put = |query: &str, body| {
+        http(port, "PUT", &format!("/v1/cp/names/new?takeover=true{query}"), body).unwrap()
+    };
+    let take_over = ["register", "new", "--owner", "a", "--takeover", "--json"];
+    put("", r#"{"owner":"a","meta":{"n":1}}"#);
+
+    let early = put("&keep_meta=true", r#"{"owner":"a"}"#);
+    assert_eq!((early.status, &early.json()["retryable"]), (400, &false.into()));
+    super::cli::expect(port, &take_over, 0, r#""meta":{"n":1}"#);
+
+    super::cli::expect(port, &["cluster", "upgrade"], 0, "");
+    assert_eq!(put("&keep_meta=true", r#"{"owner":"a"}"#).json()["meta"]["n"], 1);
+    let other = put("&keep_meta=true", r#"{"owner":"b","meta":{"n":2}}"#);
+    assert_eq!(other.json()["meta"]["n"], 2);
+}

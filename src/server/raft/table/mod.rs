@@ -274,12 +274,31 @@ impl Table {
                     self.revoke_lease(lease, by.as_ref(), Release::Later, events)
                 }
                 (None, action) => match self.check_lease_rules(write, action) {
+                    Ok(()) if write.keeps_metadata => {
+                        self.apply(&self.with_kept_meta(command), events)
+                    }
                     Ok(()) => self.apply(command, events),
                     Err(rejection) => Outcome::Rejected(rejection),
                 },
             };
             results.push(CommandResult { outcome, revision: self.revision });
         }
+    }
+
+    /// Returns a command with the metadata that its owner or member has now, if it has the entry.
+    fn with_kept_meta(&self, command: &Command) -> Command {
+        let mut command = command.clone();
+        let (current, meta) = match &mut command.action {
+            Action::Register { name, owner, meta, .. } => {
+                (self.name(name).filter(|entry| entry.holder_text() == owner.as_str()), meta)
+            }
+            Action::Join { group, member, meta, .. } => (self.member(group, member), meta),
+            _ => return command,
+        };
+        if let Some(current) = current {
+            *meta = current.meta;
+        }
+        command
     }
 
     /// Returns whether an action is a delete whose grant does not exist.

@@ -288,7 +288,8 @@ fn steps_of_version_4_have_their_golden_bytes() {
     let actions = actions().into_iter().chain(conditions().into_iter().map(conditional));
     steps.extend(actions.map(|(label, action)| (label, vec![command(action)].into())));
     let first = Write::new(vec![command(join("m", None))], None, None);
-    steps.push(("a first write", Write { first_revision: Some(1 << 50), ..first }.into()));
+    steps.push(("a first write", Write { first_revision: Some(1 << 50), ..first.clone() }.into()));
+    steps.push(("a write that keeps metadata", Write { keeps_metadata: true, ..first }.into()));
     add_log_commands(&mut golden, v4::VERSION, steps);
     golden.check();
 }

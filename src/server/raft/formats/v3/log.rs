@@ -81,8 +81,20 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
 
 /// Returns the simplest variant that has the rules of a write.
 fn freeze_write(write: Write) -> LogCommandV3 {
-    let Write { commands, by, epoch, first_revision, defers_release, detaches_members } = write;
-    debug_assert_eq!((epoch, first_revision), (None, None), "these fields need version 4");
+    let Write {
+        commands,
+        by,
+        epoch,
+        first_revision,
+        keeps_metadata,
+        defers_release,
+        detaches_members,
+    } = write;
+    debug_assert_eq!(
+        (epoch, first_revision, keeps_metadata),
+        (None, None, false),
+        "these fields need version 4"
+    );
 
     if has_join_without_lease(&commands) && !detaches_members {
         return LogCommandV3::StrictBatch { by, commands };

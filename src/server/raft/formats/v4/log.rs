@@ -69,6 +69,8 @@ enum LogRecord<'a> {
         defers_release: Option<bool>,
         #[n(4)]
         first_revision: Option<u64>,
+        #[n(5)]
+        keeps_metadata: Option<bool>,
     },
     #[n(1)]
     Expire {
@@ -212,7 +214,15 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
 }
 
 fn write_record(write: &Write) -> LogRecord<'_> {
-    let Write { commands, by, epoch, first_revision, defers_release, detaches_members } = write;
+    let Write {
+        commands,
+        by,
+        epoch,
+        first_revision,
+        keeps_metadata,
+        defers_release,
+        detaches_members,
+    } = write;
     debug_assert!(!detaches_members, "only entries of version 3 detach members");
 
     LogRecord::Write {
@@ -225,6 +235,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         }),
         defers_release: defers_release.then_some(true),
         first_revision: *first_revision,
+        keeps_metadata: keeps_metadata.then_some(true),
     }
 }
 
@@ -251,18 +262,22 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
         let record = decoder.decode()?;
         let is_only_record = writes.is_empty() && decoder.position() == records.len();
         match record {
-            LogRecord::Write { commands, by, epoch, defers_release, first_revision } => writes
-                .push(Write {
-                    commands: commands
-                        .into_iter()
-                        .map(Command::try_from)
-                        .collect::<Result<_, _>>()?,
-                    by: optional_text(by)?,
-                    epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
-                    first_revision,
-                    defers_release: defers_release.unwrap_or(false),
-                    detaches_members: false,
-                }),
+            LogRecord::Write {
+                commands,
+                by,
+                epoch,
+                defers_release,
+                first_revision,
+                keeps_metadata,
+            } => writes.push(Write {
+                commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
+                by: optional_text(by)?,
+                epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
+                first_revision,
+                keeps_metadata: keeps_metadata.unwrap_or(false),
+                defers_release: defers_release.unwrap_or(false),
+                detaches_members: false,
+            }),
             LogRecord::Expire { leases } if is_only_record => {
                 return Ok(LogCommand::Expire { leases });
             }

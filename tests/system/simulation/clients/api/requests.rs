@@ -28,7 +28,7 @@ const LEFT_OUT: [&str; 3] = [
     "/v1/faults",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 2] = ["forward", "quorate-epoch"];
+const ONLY_IN_CP: [&str; 3] = ["forward", "keep_meta", "quorate-epoch"];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -205,7 +205,7 @@ impl RequestSource {
             "forward" => json!("redirect"),
             "include" => json!("hidden"),
             "target" => json!(pick(random, &["names", "members"])),
-            "reserve" => json!(false),
+            "reserve" | "keep_meta" => json!(false),
             "takeover" | "initial" | "dry_run" | "allow_unsure" | "quorate-heartbeats" => {
                 json!(true)
             }
