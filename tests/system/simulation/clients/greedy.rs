@@ -125,7 +125,7 @@ async fn keep_flooding(
 
 impl Target {
     /// Checks that a large write of another tenant succeeds on healthy servers, unless the registry
-    /// is full. In `ap`, it does not even wait, whatever the faults (protocol M7).
+    /// is full or starting. In `ap`, it does not even wait, whatever the faults (protocol M7).
     async fn check_large_write(&self, modest: &Process, server: NodeId, mode: Mode, padding: u32) {
         let Self { cluster, servers, .. } = self;
         let timeout_ms = if mode == Mode::Cp { 5_000 } else { 40 };
@@ -143,6 +143,10 @@ impl Target {
         let is_right = match response.as_ref().map(|response| response.status) {
             Some(200 | 201 | 507) => true,
             Some(429) if mode == Mode::Ap => false,
+            // A restarted server fetches its state first, however healthy it is (protocol A13).
+            Some(503) if response.as_ref().is_some_and(|it| it.json()["code"] == "starting") => {
+                true
+            }
             _ => !is_healthy,
         };
         assert!(
