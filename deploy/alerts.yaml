@@ -190,7 +190,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The servers of job {{ $labels.job }} accept different access tokens"
-          description: Run "quorate cluster", and give all servers the same credentials file.
+          description: Run "quorate cluster", and look for a server that lags behind or has a file of its own.
           runbook_url: docs/operations/runbook.md#quoratecredentialsdiffer
 
       - alert: QuorateReloadFailed

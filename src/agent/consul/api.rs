@@ -174,8 +174,8 @@ impl ConsulApi {
         let credential = self.registry(token).rights().await?;
         if credential.name.is_none() {
             let reason = "Permission denied: the servers do not require access tokens, so \
-                every client would write under the agent's certificate. Start the servers with \
-                --credentials";
+                every client would write under the agent's certificate. Require them with \
+                `quorate credential create NAME --admin`";
             return Err(ApiError::new(403, reason));
         }
 

@@ -272,7 +272,7 @@ fn describe_forbidden(definition: &FileDefinition, reason: &str) -> String {
         DefinitionBody::Service { service, .. } => format!("--write-exact {}", service.name),
         DefinitionBody::Check { .. } => "--write-exact SERVICE".to_owned(),
     };
-    let advice = format!("set \"token\" to one from `quorate credential new NAME {flag}`");
+    let advice = format!("set \"token\" to one from `quorate credential create NAME {flag}`");
     format!("the servers reject its access token ({reason}); {advice}")
 }
 

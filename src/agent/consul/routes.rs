@@ -153,7 +153,7 @@ fn advice(path: &[&str], mode: Mode) -> String {
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
         }
-        ["acl", ..] => "create access tokens with `quorate credential new`".to_owned(),
+        ["acl", ..] => "create access tokens with `quorate credential create`".to_owned(),
         _ => "docs/guides/coming-from-consul.md lists the supported endpoints".to_owned(),
     }
 }

@@ -79,8 +79,8 @@ impl LocalRights {
             Ok(())
         } else if scope.is_empty() {
             Err(format!(
-                "a check of the whole machine needs an access token from `quorate credential new \
-                 NAME --write-exact {machine_key}`"
+                "a check of the whole machine needs an access token from `quorate credential \
+                 create NAME --write-exact {machine_key}`"
             ))
         } else {
             Err(format!("this credential may not write {scope:?}"))
@@ -203,7 +203,8 @@ fn check_credential(
 ) -> Result<(), String> {
     if credential.name.is_none() && config.has_certificate {
         let reason = "the servers do not require access tokens, so every client would write under \
-                      the agent's certificate. Start the servers with --credentials";
+                      the agent's certificate. Require them with `quorate credential create NAME \
+                      --admin`";
         return Err(reason.to_owned());
     }
 

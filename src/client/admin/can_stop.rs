@@ -134,7 +134,7 @@ impl Client {
 fn check_writer(rights: &CredentialBody) -> Result<(), String> {
     if rights.write.is_empty() && rights.write_exact.is_empty() {
         return Err("can-stop tests a write, so it needs a credential that may write something: \
-            `quorate credential new NAME --write-exact can-stop` creates one"
+            `quorate credential create NAME --write-exact can-stop` creates one"
             .to_owned());
     }
     Ok(())
@@ -363,7 +363,8 @@ impl<'a> Members<'a> {
         }
         Some(format!(
             "no other voter has the same credentials as {}, so they may reject its clients: \
-             give all servers the same --credentials file",
+             let all servers catch up, and run `quorate credential import` for any --credentials \
+             file",
             candidate.name
         ))
     }

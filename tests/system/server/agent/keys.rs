@@ -314,6 +314,6 @@ fn clients_cannot_write_with_the_certificate_of_the_agent() {
         "PUT /v1/session/create",
         "PUT /v1/agent/maintenance?enable",
     ] {
-        assert_error(&agent.call(call, ""), 403, "--credentials");
+        assert_error(&agent.call(call, ""), 403, "quorate credential create");
     }
 }
