@@ -7,8 +7,8 @@
 #   docker network connect --alias node-1 quorate_peers quorate_node-1_1    reconnects it
 #
 # The servers are reachable only from the network `peers`, and from this machine through the ports
-# below. If that network is not trusted, mount certificates and credentials from a volume, and set
-# QUORATE_TLS_CERT, QUORATE_CREDENTIALS, QUORATE_PEER_CERT and so on. See docs/operations/security.md.
+# below. If that network is not trusted, mount the secrets from a volume, and set QUORATE_TLS_CERT,
+# QUORATE_INITIAL_CREDENTIALS, QUORATE_PEER_CERT and so on. See docs/operations/security.md.
 version: "3.8"
 
 x-node: &node

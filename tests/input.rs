@@ -74,7 +74,9 @@ fn every_kind_of_file_may_be_saved_in_every_form() {
         ("quorate agent --config-dir conf --dry-run $ACCESS", "1 accepted, 0 rejected"),
         ("quorate provision . db2=b --cluster-id c", "exit 0"),
         ("cmp cluster.key.clean db2/cluster.key", "exit 0"),
-        ("cmp ca.crt.clean db2/ca.crt && cmp credentials.clean db2/credentials", "exit 0"),
+        ("cmp ca.crt.clean db2/ca.crt", "exit 0"),
+        ("quorate provision . --kubernetes a", "exit 0"),
+        ("cmp initial-credentials.clean pods/initial-credentials", "exit 0"),
     ];
     if cfg!(feature = "referee") {
         rows.extend([
@@ -93,7 +95,7 @@ fn every_kind_of_file_may_be_saved_in_every_form() {
         let dir = &scratch.path().join("out");
         shell(dir, "cp node-1/node.* . && mkdir -p conf run/a");
         let provisioned =
-            "ca.crt ca.key node.crt node.key cluster.key credentials admin.token servers";
+            "ca.crt ca.key node.crt node.key cluster.key initial-credentials admin.token servers";
         for file in provisioned.split(' ') {
             let text = fs::read_to_string(dir.join(file)).unwrap();
             fs::write(dir.join(format!("{file}.clean")), &text).unwrap();
@@ -125,7 +127,7 @@ fn every_kind_of_file_may_be_saved_in_every_form() {
             dir,
             "--tls-cert node.crt --tls-key node.key --tls-client-ca ca.crt --peer-cert node.crt \
              --peer-key node.key --peer-ca ca.crt --cluster-key-file cluster.key \
-             --credentials credentials",
+             --credentials initial-credentials",
         );
         let access = "--endpoints $(cat url) --tls-roots ca.crt --tls-cert node.crt \
             --tls-key node.key --credential-file admin.token --timeout-ms 5000";
@@ -242,7 +244,8 @@ fn a_command_works_with_the_settings_of_a_provisioned_server() {
     let scratch = temporary();
     shell(scratch.path(), "quorate provision out node-1=localhost");
     let dir = &scratch.path().join("out/node-1");
-    let server = serve(dir, "--tls-cert node.crt --tls-key node.key --credentials credentials");
+    let server =
+        serve(dir, "--tls-cert node.crt --tls-key node.key --credentials initial-credentials");
 
     let settings = fs::read_to_string(dir.join("quorate.env")).unwrap();
     let settings = settings

@@ -60,7 +60,7 @@ spec:
             - --peer-key=/secrets/tls.key
             - --peer-ca=/secrets/ca.crt
             - --cluster-key-file=/secrets/cluster.key
-            - --credentials=/secrets/credentials
+            - --initial-credentials=/secrets/initial-credentials
           envFrom:
             - configMapRef: {name: quorate}
           env:

@@ -13,6 +13,7 @@ const SAMPLES: &[&str] = &[
     "docs/operations/agents.md",
     "docs/operations/install.md",
     "docs/operations/kubernetes.md",
+    "docs/operations/recovery.md",
     "examples",
     "src/cli/servers/provision",
 ];

@@ -38,6 +38,12 @@ def documented_commands(page, heading):
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 
+def changelog_commands(containing):
+    """Returns the first shell block of the changelog that contains this text."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "CHANGELOG.md").read_text(), re.DOTALL)
+    return next(block for block in blocks if containing in block)
+
+
 def until(what, condition, seconds=90):
     """Returns the first true result of the condition. An error counts as "not yet"."""
     deadline, last = time.monotonic() + seconds, None

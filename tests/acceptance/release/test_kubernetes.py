@@ -12,10 +12,14 @@ from pathlib import Path
 
 from kubernetes import Kubernetes, kubectl
 from harness import ROOT
-from support import PROGRAM, Load, documented_commands, release_file, run, until
+from support import PROGRAM, Load, changelog_commands, documented_commands, release_file, run, until
 
 PODS = ("--selector", "app.kubernetes.io/name=quorate")
 IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")
+
+
+def secret():
+    return json.loads(kubectl("get", "secret/quorate", "--output", "json"))["data"]
 
 
 class Lifecycle(unittest.TestCase):
@@ -113,10 +117,19 @@ class Lifecycle(unittest.TestCase):
         self.assertEqual(set(sources), set(ports.values()))
         self.assertEqual(sources[ports["peer"]], [{"podSelector": policy["podSelector"]}])
 
-    def check_renewal(self):
-        def secret():
-            return json.loads(kubectl("get", "secret/quorate", "--output", "json"))["data"]
+    def check_move_of_the_secrets_key(self):
+        """Gives the Secret and the directory the file name of release 0.6.0, and follows the changelog."""
+        before = secret()
+        renamed = {"credentials": before["initial-credentials"], "initial-credentials": None}
+        kubectl("patch", "secret/quorate", "--patch", json.dumps({"data": renamed}))
+        for directory in (self.dir / "secrets", self.dir / "secrets/pods"):
+            (directory / "initial-credentials").rename(directory / "credentials")
 
+        self.with_secrets(changelog_commands("kubectl get secret") + changelog_commands('"credentials": null'))
+        self.assertEqual(secret(), before)
+        self.assertIn("sha256", (self.dir / "secrets/pods/initial-credentials").read_text())
+
+    def check_renewal(self):
         kubectl("patch", "secret/quorate", "--patch", json.dumps({"stringData": {"added": "later"}}))
         before = secret()
         self.with_secrets(self.renewal)
@@ -145,6 +158,7 @@ class Lifecycle(unittest.TestCase):
 
     def check_lifecycle(self):
         self.step("apply, with the patch for one machine")
+        self.check_move_of_the_secrets_key()
         file = self.manifests / "kustomization.yaml"
         file.write_text(re.sub(r"^#(?=patches|  )", "", file.read_text(), flags=re.MULTILINE))
         self.apply()
@@ -156,7 +170,11 @@ class Lifecycle(unittest.TestCase):
         self.check_network_policy()
         cluster = json.loads(self.cluster("--json"))["cluster"]
         endpoints = {mode: f"https://quorate-{mode}:7401" for mode in ("cp", "ap")}
-        access = {"credential": self.token, "tls_roots": str(self.dir / "secrets/ca.crt")}
+
+        # The load's access token is not in the Secret, so every new pod and restore has to get it from the cluster.
+        command = ["kubectl", *IN_POD, "credential", "create", "team", "--write", "", "--credential-file", "/dev/stdin"]
+        team_token = subprocess.check_output(command, input=self.token, text=True).strip()
+        access = {"credential": team_token, "tls_roots": str(self.dir / "secrets/ca.crt")}
         load = Load(endpoints, ttl=15, **access)
 
         self.step("a new certificate, and a rolling restart, which sets the cluster's id")

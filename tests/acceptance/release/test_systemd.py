@@ -1,4 +1,4 @@
-"""Tests the Debian package in three containers with a real systemd, following docs/operations/install.md.
+"""Tests the Debian package in three containers with a real systemd, following install.md and recovery.md.
 
 The tests share one cluster, and each of them leaves it healthy.
 """
@@ -28,6 +28,8 @@ exec /lib/systemd/systemd
 """
 # Stands in for scp, because all machines have the same working directory. A remote source is read on this machine.
 SCP = """scp() { set -- "${@/%*:/.}"; cp "${@#*:}"; }\n"""
+# Stands in for ssh, in a line that runs on the remote machine itself.
+SSH = """set -o pipefail; ssh() { (cd /root && sh -c "$2"); }\n"""
 
 
 class Machine:
@@ -49,9 +51,9 @@ class Machine:
     def shell(self, script, **options):
         return run("docker", "exec", "--workdir", "/operator", self.id, "bash", "-euc", script, timeout=150, **options)
 
-    def quorate(self, command, port=7401):
-        access = f"--endpoints https://{self.address}:{port} --tls-roots ca.crt --credential-file admin.token"
-        return self.shell(f"quorate {command} {access}")
+    def quorate(self, command, port=7401, token="admin.token", **options):
+        access = f"--endpoints https://{self.address}:{port} --tls-roots ca.crt --credential-file {token}"
+        return self.shell(f"quorate {command} {access}", **options)
 
     def health(self, flags=""):
         return self.shell(f"set -a; . {SERVER_SETTINGS}; quorate health --ready {flags}")
@@ -83,7 +85,7 @@ class Package(unittest.TestCase):
         cls.addClassCleanup(run, "docker", "rmi", name)
         # The host gets no address or route in this network, because it may use the same range.
         isolated = ["--opt", "com.docker.network.bridge.inhibit_ipv4=true", "--opt", "com.docker.network.bridge.enable_ip_masquerade=false"]
-        run("docker", "network", "create", *isolated, "--subnet", "10.0.0.0/29", "--gateway", "10.0.0.6", name)
+        run("docker", "network", "create", *isolated, "--subnet", "10.0.0.0/28", "--gateway", "10.0.0.14", name)
         cls.addClassCleanup(run, "docker", "network", "rm", name)
         cls.place = (name, name, shared)
         cls.machines = [cls.new_machine(number, cls.addClassCleanup) for number in (1, 2, 3)]
@@ -105,6 +107,18 @@ class Package(unittest.TestCase):
         until("the cluster is bootstrapped", lambda: cls.db1.shell(look))
         assert cls.db1.show("NRestarts") == "0", cls.db1.log()
         until("a name is registered", lambda: cls.db1.quorate("register kept --owner me"))
+
+        # No later machine or restore may bring the first access token back, whose hash stays in `secrets`.
+        cls.db1.shell("cp admin.token revoked.token")
+        cls.db1.shell("secrets/admin credential create admin > admin.token; cp admin.token secrets")
+        cls.revoke_oldest_admin_token()
+        cls.db1.shell("secrets/admin credential create team --write team/ --read-exact kept > team.token")
+
+    @classmethod
+    def revoke_oldest_admin_token(cls):
+        listed = json.loads(cls.db1.quorate("credential list --json"))["credentials"]
+        (admin,) = (credential for credential in listed if credential["name"] == "admin")
+        cls.db1.shell(f"secrets/admin credential revoke admin {admin['tokens'][0]['id']}")
 
     @classmethod
     def new_machine(cls, number, add_cleanup):
@@ -134,17 +148,18 @@ class Package(unittest.TestCase):
         seconds = time.monotonic() - began
         self.assertTrue(code != "0" and seconds < within, f"exit code {code} after {seconds:.0f} s\n{machine.log(unit)}")
 
+    def assert_has_current_tokens(self, machine):
+        until("the team's access token works", lambda: machine.quorate("whereis kept", token="team.token"), seconds=20)
+        self.assertIn("unauthorized", machine.quorate("whereis kept", token="revoked.token", check=False))
+
     def provision_again(self, script):
-        # The command fails while only some of the servers have reloaded their credentials.
-        status = until("the servers agree", lambda: self.db1.quorate("cluster --json"))
-        cluster = json.loads(status)["cluster"]
+        cluster = json.loads(self.db1.quorate("cluster --json"))["cluster"]
         self.db1.shell(SCP + script.replace("CLUSTER_ID", cluster))
 
-    def test_a_fourth_machine_joins_with_the_current_credentials(self):
-        self.db1.shell("quorate credential new later --read '' > later")
-        for machine in self.machines:
-            machine.shell("tail -1 later >> /etc/quorate/credentials")
-        self.provision_again(*documented_commands("install.md", "Adding a machine"))
+    def test_a_fourth_machine_joins_and_rejects_a_revoked_admin_token(self):
+        provision, start = documented_commands("recovery.md", "Adding or replacing")
+        self.assertRegex(provision + start, r"\A([^;&|\n]+\n){5}\Z", "the page promises five commands")
+        self.provision_again(provision)
 
         # The machine was first set up as a cluster of one, and follows the script's advice.
         db4 = self.new_machine(4, self.addCleanup)
@@ -152,13 +167,80 @@ class Package(unittest.TestCase):
         db4.health("--wait 60")
         db4.shell("systemctl stop quorate; rm -r /etc/quorate/cluster.key /var/lib/quorate/*")
 
-        db4.shell("db4/install")
+        db4.shell(start)
         self.assertNotIn("\nQUORATE_BOOTSTRAP_EXPECT", db4.shell(f"cat {SERVER_SETTINGS}"))
         db4.health("--wait 60")
-        access = f"--endpoints https://{db4.address}:7401 --tls-roots ca.crt"
-        db4.shell(f"QUORATE_CREDENTIAL=$(head -1 later) quorate whereis kept {access}")
+        self.assert_has_current_tokens(db4)
         until("it is removed", lambda: self.db1.shell("secrets/admin cluster remove db4"))
         self.db1.shell("sed -i /^db4=/d secrets/servers")
+
+    def test_a_backup_is_restored_onto_new_machines_with_its_access_tokens(self):
+        (recipe,) = documented_commands("recovery.md", "Restoring onto")
+        provision, *starts, look = recipe.splitlines()
+        self.assertEqual(len(starts), 3, "the page promises five commands")
+        first, *others = machines = [self.new_machine(number, self.addCleanup) for number in (11, 12, 13)]
+        for machine in machines:
+            machine.shell(self.install)
+
+        # The old cluster and its directory are needed again after this test.
+        self.db1.shell("mkdir drill; cp -a secrets drill; secrets/admin credential create nightly --backup > nightly.token")
+        self.db1.quorate("backup drill/table.backup", token="nightly.token")
+        for machine in self.machines:
+            machine.shell("systemctl stop quorate")
+        first.shell("cd drill; " + provision)
+
+        # Not even an empty server in the first machine's place makes the others bootstrap.
+        for machine, start in zip(others, starts[1:]):
+            machine.shell(SSH + "cd drill; " + start)
+        first.shell("cp -r drill/secrets/db1 /root/empty; sed -i s/^restores=.*/restores=false/ /root/empty/install; /root/empty/install")
+        for machine in machines:
+            until("it refuses to bootstrap", lambda: "has been in the cluster" in machine.log())
+        first.shell("systemctl stop quorate; rm /etc/quorate/cluster.key")
+        self.assertIn("needs empty machines", first.shell("drill/secrets/db1/install", check=False))
+        first.shell("rm -r /var/lib/quorate/*")
+
+        began = time.monotonic()
+        first.shell(SSH + "cd drill; " + starts[0])
+        self.assertGreater(time.monotonic() - began, 60, "the restore has to wait for the old holders")
+        for machine in machines:
+            machine.health("--wait 60")
+            self.assert_has_current_tokens(machine)
+        until("the admin sees the cluster", lambda: first.shell("cd drill; " + look))
+        others[0].quorate("register team/after --owner me", token="team.token")
+
+        # A repeated restore must not serve beside the cluster that it has created before.
+        first.shell("systemctl stop quorate; rm -r /etc/quorate/cluster.key /var/lib/quorate/*; drill/secrets/db1/install --wait 0s")
+        until("it finds the other cluster", lambda: "another cluster" in first.log())
+        self.assertIn("not applied", first.quorate("register team/after --owner other", check=False))
+
+        for machine in machines:
+            machine.shell("systemctl stop quorate")
+        for machine in self.machines:
+            machine.shell("systemctl start --no-block quorate")
+
+    def test_a_backup_without_access_tokens_gets_the_first_admin(self):
+        db5 = self.new_machine(5, self.addCleanup)
+        db5.shell(self.install)
+        db5.shell("""
+            quorate serve --data /root/open & quorate health --ready --wait 60
+            quorate register open --owner me; quorate backup open.backup; kill $!; wait
+        """)
+
+        # The directory has the file of release 0.6.0.
+        db5.shell("quorate provision open db1=10.0.0.99; mv open/initial-credentials open/credentials")
+        db5.shell(f"quorate provision open db5={db5.address} --restore open.backup; open/db5/install --wait 0s")
+        until("the cluster has its admin", lambda: "--admin" in db5.shell("open/admin credential list"))
+        db5.shell("open/admin whereis open")
+        self.assertIn("unauthorized", db5.shell("quorate whereis open --tls-roots open/ca.crt", check=False))
+
+    def test_a_lost_admin_token_is_replaced_through_a_follower(self):
+        (recipe,) = documented_commands("recovery.md", "A lost admin")
+        self.db1.quorate("cluster transfer db1")
+        self.db1.shell("mv admin.token lost.token")
+        self.db2.shell(recipe + "cp admin.token secrets")
+        self.revoke_oldest_admin_token()
+        self.assertIn("unauthorized", self.db2.quorate("whereis kept", token="lost.token", check=False))
+        self.assertNotIn("rescue", self.db2.shell(f"cat {SERVER_SETTINGS}; secrets/admin credential list"))
 
     def test_a_certificate_is_renewed_without_a_restart(self):
         provision, install = documented_commands("install.md", "Renewing")
@@ -241,10 +323,8 @@ class Package(unittest.TestCase):
         self.db2.shell("systemctl start quorate")
 
     def test_the_agent_reaches_the_cluster_but_not_the_keys_of_the_server(self):
-        token, install, start = documented_commands("install.md", "An agent")
+        token, start = documented_commands("install.md", "An agent")
         self.db1.shell(token)
-        for machine in self.machines:
-            machine.shell(install)
         self.db1.quorate("join web 10.0.0.9:80")
         self.addCleanup(self.db1.shell, "systemctl disable --now quorate-agent")
         self.db1.shell(start)
@@ -286,7 +366,7 @@ class Package(unittest.TestCase):
                 self.assert_restart_fails(self.db1, within=seconds, unit="quorate-agent")
 
     def restore(self, source):
-        set_aside, restore = documented_commands("install.md", "When two of the three")
+        set_aside, restore = documented_commands("recovery.md", "When two of the three")
         for machine in (self.db2, self.db3):
             machine.shell(set_aside)
         printed = self.db1.shell(set_aside + restore.replace("--from /var/lib/quorate-old", f"{source} --wait 0s"))
@@ -296,6 +376,7 @@ class Package(unittest.TestCase):
             machine.shell("rm -r /var/lib/quorate-old")
         status = json.loads(self.db3.quorate("cluster --json"))
         self.assertEqual((status["cluster"], len(status["nodes"])), (cluster, 3))
+        self.assert_has_current_tokens(self.db3)
 
     def test_the_restore_recipe_works_on_a_mount_point_with_a_survivor(self):
         self.db1.shell("mountpoint /var/lib/quorate; mkdir /var/lib/quorate/lost+found")

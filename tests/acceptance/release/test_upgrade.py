@@ -5,13 +5,14 @@ The nodes are in different regions. All clients and agents are those of the prev
 
 import json
 import os
+import subprocess
 import sys
 import urllib.request
 from pathlib import Path
 
-from fleet import Agent, Fleet
+from fleet import Agent, Fleet, running
 from harness import Cluster, ProgramTest
-from support import PROGRAM, Load, run, until
+from support import PROGRAM, Load, changelog_commands, run, until
 
 PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
 CURRENT = [PROGRAM, "serve"]
@@ -149,3 +150,91 @@ class Upgrade(ProgramTest):
         agent.register(Name="api", ID="new", Address="10.0.0.9", Port=80)
         until("an old agent lists a new agent's service", lambda: self.fleet.agents[0].instances("api") == {"new"})
         self.check()
+
+
+class AccessTokens(ProgramTest):
+    """A cluster that the previous release has provisioned moves its access tokens as the changelog says."""
+
+    HOSTS = {"db1": "127.0.0.11", "db2": "127.0.0.12", "db3": "127.0.0.13"}
+
+    def shell(self, script, program=PROGRAM, **options):
+        (link := self.dir / "quorate").unlink(missing_ok=True)
+        link.symlink_to(program)
+        return run("bash", "-euc", script, cwd=self.dir, env={"PATH": f"{self.dir}:{os.environ['PATH']}"}, **options)
+
+    def start(self, name, program):
+        """Runs a server with its settings. The directory `name` stands in for its /etc/quorate."""
+        host = self.HOSTS[name]
+        text = (self.dir / name / "quorate.env").read_text().replace("0.0.0.0", host).replace("/etc/quorate", str(self.dir / name))
+        settings = dict(line.split("=", 1) for line in text.splitlines())
+        self.servers[name] = self.box.start(*program, "--data", self.dir / f"{name}.data", "--memory", "256MiB", env=settings)
+
+    def restart_each(self, prepare=lambda name: None):
+        for name, host in self.HOSTS.items():
+            until(f"{name} can stop", lambda: self.shell(f"secrets/admin cluster can-stop {name}"))
+            prepare(name)
+            self.assertEqual(self.servers[name].stop(), 0)
+            self.start(name, CURRENT)
+            until(f"{name} serves the team", lambda: self.whereis(host))
+        self.check()
+
+    def whereis(self, host, **options):
+        access = f"--endpoints https://{host}:7401 --tls-roots secrets/ca.crt --credential-file team.token"
+        return self.shell(f"quorate whereis team/job --json {access}", **options)
+
+    def check(self):
+        for host in self.HOSTS.values():
+            self.assertIn(f'"token":"{self.fencing_token}"', until("the lock is found", lambda: self.whereis(host)))
+        self.assertIsNone(self.lock.poll(), "the lock was lost")
+        until("the servers agree", lambda: self.shell("secrets/admin cluster"))
+
+    def start_and_lock(self):
+        self.dir = Path(self.box.dir)
+        self.servers = {}
+        machines = " ".join(f"{name}={host}" for name, host in self.HOSTS.items())
+        self.shell(f"quorate provision secrets {machines}; cp -r secrets/db? .", program=PREVIOUS[0])
+        self.shell("quorate credential new team --write team/ > new; head -1 new > team.token", program=PREVIOUS[0])
+        self.shell("tail -1 new | tee -a db?/credentials")
+        for name in self.HOSTS:
+            self.start(name, PREVIOUS)
+        until("the cluster is bootstrapped", lambda: self.shell("secrets/admin cluster"))
+
+        endpoints = ",".join(f"https://{host}:7401" for host in self.HOSTS.values())
+        access = ["--endpoints", endpoints, "--tls-roots", "secrets/ca.crt", "--credential-file", "team.token"]
+        command = [PREVIOUS[0], "lock", "team/job", *access, "--", "sh", "-c", "echo $QUORATE_FENCING_TOKEN; exec sleep 1d"]
+        self.lock = self.box.enter_context(running(*command, cwd=self.dir, stdout=subprocess.PIPE))
+        self.fencing_token = int(self.lock.stdout.readline())
+
+    def check_revocation(self):
+        """The servers' files still have the team's access token."""
+        self.lock.terminate()
+        self.lock.wait()
+        self.shell("secrets/admin credential revoke team")
+        for host in self.HOSTS.values():
+            self.assertIn("unauthorized", self.whereis(host, check=False))
+
+    def test_under_systemd(self):
+        self.start_and_lock()
+        self.restart_each()
+        self.shell("secrets/admin cluster upgrade")
+        self.check()
+        renewal = f"quorate provision secrets db1={self.HOSTS['db1']} --cluster-id any"
+        self.assertIn("before you add one", self.shell(renewal))
+
+        self.shell(changelog_commands("credential import").replace("scp 10.0.0.1:/etc/quorate", "cp db1"))
+        self.check()
+        self.assertNotIn("before you add one", self.shell(renewal))
+
+        edit, restart = changelog_commands("systemctl restart").strip().splitlines()
+        self.assertEqual(restart.strip(), "systemctl restart quorate")
+        self.restart_each(lambda name: self.shell(edit.replace("/etc", name)))
+        self.check_revocation()
+
+    def test_with_the_flag_of_the_kubernetes_manifests(self):
+        """Each server gets the new program and the new flag in one restart, and nobody runs an import."""
+        self.start_and_lock()
+        self.restart_each(lambda name: self.shell(f"sed -i s/_CREDENTIALS=/_INITIAL_CREDENTIALS=/ {name}/quorate.env"))
+        self.shell("secrets/admin cluster upgrade")
+        until("the access tokens are imported", lambda: "team" in self.shell("secrets/admin credential list"))
+        self.check()
+        self.check_revocation()

@@ -22,18 +22,29 @@ pub struct Files(Vec<PendingFile>);
 struct PendingFile {
     /// The path, relative to the directory.
     path: PathBuf,
-    content: Vec<u8>,
+    content: Content,
     mode: u32,
+}
+
+enum Content {
+    Bytes(Vec<u8>),
+    CopyOf(PathBuf),
 }
 
 impl Files {
     pub fn add(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>) {
-        self.0.push(PendingFile { path: path.into(), content: content.into(), mode: FILE_MODE });
+        let content = Content::Bytes(content.into());
+        self.0.push(PendingFile { path: path.into(), content, mode: FILE_MODE });
+    }
+
+    pub fn add_copy(&mut self, path: impl Into<PathBuf>, source: &Path) {
+        let content = Content::CopyOf(source.to_owned());
+        self.0.push(PendingFile { path: path.into(), content, mode: FILE_MODE });
     }
 
     pub fn add_script(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>) {
-        let mode = EXECUTABLE_MODE;
-        self.0.push(PendingFile { path: path.into(), content: content.into(), mode });
+        let content = Content::Bytes(content.into());
+        self.0.push(PendingFile { path: path.into(), content, mode: EXECUTABLE_MODE });
     }
 
     pub fn write(&self, dir: &Path, is_new: bool) -> anyhow::Result<()> {
@@ -80,7 +91,10 @@ impl Files {
             create_parent(&path)?;
 
             let mut file = File::options().write(true).create_new(true).mode(*mode).open(path)?;
-            file.write_all(content)?;
+            match content {
+                Content::Bytes(bytes) => file.write_all(bytes)?,
+                Content::CopyOf(source) => _ = io::copy(&mut File::open(source)?, &mut file)?,
+            }
             file.sync_all()?;
         }
         Ok(staged)

@@ -10,7 +10,8 @@ use tokio_rustls::rustls::pki_types::DnsName;
 const HTTP_PORT: u16 = 7401;
 const PEER_PORT: u16 = 7501;
 /// The valid node names that other entries of the directory already have.
-const RESERVED_NAMES: [&str; 4] = ["admin", "credentials", "pods", "servers"];
+const RESERVED_NAMES: [&str; 5] =
+    ["admin", "credentials", "initial-credentials", "pods", "servers"];
 
 /// The settings that name the files, at the place to which `install.sh` copies them.
 const FILE_SETTINGS: &str = "\
@@ -20,8 +21,18 @@ QUORATE_PEER_CERT=/etc/quorate/node.crt
 QUORATE_PEER_KEY=/etc/quorate/node.key
 QUORATE_PEER_CA=/etc/quorate/ca.crt
 QUORATE_CLUSTER_KEY_FILE=/etc/quorate/cluster.key
-QUORATE_CREDENTIALS=/etc/quorate/credentials
+QUORATE_INITIAL_CREDENTIALS=/etc/quorate/initial-credentials
 ";
+
+/// The way in which the machines of a run get their cluster.
+pub enum Origin {
+    /// They bootstrap it together.
+    Bootstrap,
+    /// They join the cluster with this id.
+    Join(String),
+    /// The first one restores a backup of the cluster with this id, and the others join it.
+    Restore(String),
+}
 
 /// A machine, written as `NAME=HOST`. Neither part has a character that is special in a path or to
 /// a shell.
@@ -78,9 +89,8 @@ impl Machine {
         names
     }
 
-    /// Returns the lines for `/etc/quorate.env`. Without a cluster id, `servers` bootstrap a
-    /// cluster together.
-    pub fn settings(&self, servers: &[Machine], cluster_id: Option<&str>) -> String {
+    /// Returns the lines for `/etc/quorate.env`.
+    pub fn settings(&self, servers: &[Machine], origin: &Origin) -> String {
         let seeds = servers.iter().map(|server| server.address(PEER_PORT)).collect::<Vec<_>>();
         let any_address = if self.is_ipv6() { "[::]" } else { "0.0.0.0" };
         let mut lines = vec![
@@ -91,13 +101,29 @@ impl Machine {
             format!("QUORATE_SEEDS={}", seeds.join(",")),
         ];
 
-        match cluster_id {
-            Some(id) => lines.push(format!("QUORATE_CLUSTER_ID={id}")),
+        match origin {
+            Origin::Join(id) => lines.push(format!("QUORATE_CLUSTER_ID={id}")),
+            // Without an id, a restored server serves only once all its seeds have shown that they
+            // are in no other cluster, such as the old one or that of an earlier restore.
+            Origin::Restore(_) => lines.push("QUORATE_CLUSTER_ID=".to_owned()),
             // By default, a server with a single seed only joins.
-            None if servers.len() == 1 => lines.push("QUORATE_BOOTSTRAP_EXPECT=1".to_owned()),
-            None => {}
+            Origin::Bootstrap if servers.len() == 1 => {
+                lines.push("QUORATE_BOOTSTRAP_EXPECT=1".to_owned());
+            }
+            Origin::Bootstrap => {}
         }
         format!("{}\n{FILE_SETTINGS}", lines.join("\n"))
+    }
+
+    /// Returns the script `install`. `restores` is true if the machine's directory has the backup.
+    pub fn script(&self, origin: &Origin, restores: bool) -> String {
+        let former_cluster = if let Origin::Restore(id) = origin { id } else { "" };
+        include_str!("install.sh")
+            .replace("@NAME@", &self.name)
+            .replace("@HOST@", &self.host)
+            .replace("@PEER@", &self.address(PEER_PORT))
+            .replace("@FORMER_CLUSTER@", former_cluster)
+            .replace("@RESTORES@", &restores.to_string())
     }
 
     fn address(&self, port: u16) -> String {

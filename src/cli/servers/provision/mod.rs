@@ -7,8 +7,11 @@
 //! - `install.sh`, `admin.sh`: the scripts among those files
 //!
 //! The first run creates the directory with the shared secrets. A later run only reads them, and
-//! writes the directories of the machines that it names. That adds a machine, or renews its
-//! certificate. The command contacts no server.
+//! writes the directories of the machines that it names. That adds a machine, renews its
+//! certificate, or restores a backup. The command contacts no server.
+//!
+//! The cluster keeps its own credentials. Only a server that may have to create the cluster gets
+//! the first admin, because that access token may have been revoked by the time of a later run.
 
 mod authority;
 mod files;
@@ -21,16 +24,22 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_api::SERVERS_MAX;
-use quorate_server::{Rights, create_credential, node_name};
+use quorate_server::{Rights, create_credential, node_name, verify_backup};
 
 use self::authority::Authority;
 use self::files::Files;
-use self::machine::Machine;
+use self::machine::{Machine, Origin};
 use crate::cli::Exit;
 use crate::cli::connect::{UsageError, read};
 
 /// The file that lists the machines of all runs, with a line `NAME=HOST` for each.
 const SERVERS: &str = "servers";
+/// The file with the first admin's line, for `quorate serve --initial-credentials`.
+const INITIAL_CREDENTIALS: &str = "initial-credentials";
+/// The content of that file for a server that only joins.
+const NO_CREDENTIALS: &str = "# This server gets the credentials from its cluster.\n";
+/// The file that release 0.6.0 wrote instead, of which each server had to keep a current copy.
+const UNIMPORTED_CREDENTIALS: &str = "credentials";
 /// The directory for the Secret of `deploy/kubernetes`.
 const PODS: &str = "pods";
 /// The size of the smallest cluster that survives the failure of a server.
@@ -38,24 +47,28 @@ const TOLERANT_SERVERS_MIN: usize = 3;
 
 #[derive(Args, Debug)]
 pub(crate) struct ProvisionArgs {
-    /// The directory to create. If an earlier run has created it, its CA, cluster key and
-    /// credentials are used again, to add machines or to renew their certificates
+    /// The directory to create. If an earlier run has created it, its CA and cluster key are used
+    /// again, to add machines, to renew their certificates or to restore a backup
     dir: PathBuf,
     /// Each server's node name, and the IP address or host name at which clients and other servers
     /// reach it, such as db1=10.0.0.1
     #[arg(value_name = "NAME=HOST", required_unless_present = "kubernetes")]
     machines: Vec<Machine>,
-    /// The id that `quorate cluster` shows. Every run after the first needs it, so that its
+    /// The id that `quorate cluster` shows. A later run for a running cluster needs it, so that its
     /// machines never bootstrap a second cluster
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     cluster_id: Option<String>,
+    /// Make these machines a new cluster with the data of this backup, in place of all earlier
+    /// machines. The first one restores the backup, and the others join it
+    #[arg(long, value_name = "FILE", conflicts_with = "cluster_id")]
+    restore: Option<PathBuf>,
     /// Instead of directories for machines, write DIR/pods, with the files of the Secret that
     /// deploy/kubernetes needs in this namespace
     #[arg(
         long,
         value_name = "NAMESPACE",
         value_parser = node_name,
-        conflicts_with_all = ["machines", "cluster_id"]
+        conflicts_with_all = ["machines", "cluster_id", "restore"]
     )]
     kubernetes: Option<String>,
     /// In the first run, use this CA certificate (PEM) instead of creating a CA
@@ -70,7 +83,8 @@ pub(crate) struct ProvisionArgs {
 struct Secrets {
     authority: Authority,
     cluster_key: String,
-    credentials: String,
+    /// The content of [`INITIAL_CREDENTIALS`], for a server that may create the cluster.
+    initial_credentials: String,
 }
 
 pub(crate) fn run(args: &ProvisionArgs) -> anyhow::Result<Exit> {
@@ -109,10 +123,27 @@ fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
 
     if let Some(namespace) = &args.kubernetes {
         secrets.add_to(&mut files, PODS, "tls", pod_names(namespace))?;
+        files.add(format!("{PODS}/{INITIAL_CREDENTIALS}"), secrets.initial_credentials);
         return Ok(files);
     }
 
-    let earlier = if is_first_run { Vec::new() } else { read_servers(args)? };
+    let (origin, earlier) = match (&args.restore, &args.cluster_id) {
+        (Some(backup), _) => {
+            files.add_copy(format!("{}/table.backup", args.machines[0].name), backup);
+            (Origin::Restore(check_backup(backup)?), Vec::new())
+        }
+        (None, Some(id)) => (Origin::Join(id.clone()), read_servers(args)?),
+        (None, None) if is_first_run => (Origin::Bootstrap, Vec::new()),
+        // Seeds alone would not do: new machines at the addresses of all seeds would bootstrap.
+        (None, None) => {
+            return Err(UsageError(format!(
+                "{} already has the secrets of a cluster: add --cluster-id with the id that \
+                 `quorate cluster` shows, or --restore with a backup of a lost cluster. For a new \
+                 cluster, pass a new directory",
+                args.dir.display()
+            )));
+        }
+    };
     let servers = merge_servers(earlier, args)?;
     let lines = servers.iter().map(|server| format!("{server}\n"));
     files.add(SERVERS, lines.collect::<String>());
@@ -120,16 +151,30 @@ fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
     let endpoints = servers.iter().map(Machine::url).collect::<Vec<_>>().join(",");
     files.add_script("admin", include_str!("admin.sh").replace("@ENDPOINTS@", &endpoints));
 
-    for machine in &args.machines {
+    for (index, machine) in args.machines.iter().enumerate() {
         let name = &machine.name;
-        let settings = machine.settings(&servers, args.cluster_id.as_deref());
+        let restores = index == 0 && args.restore.is_some();
         secrets.add_to(&mut files, name, "node", machine.certificate_names())?;
-        files.add(format!("{name}/quorate.env"), settings);
+        files.add(format!("{name}/quorate.env"), machine.settings(&servers, &origin));
+        files.add_script(format!("{name}/install"), machine.script(&origin, restores));
 
-        let script = include_str!("install.sh").replace("@NAME@", name);
-        files.add_script(format!("{name}/install"), script.replace("@HOST@", &machine.host));
+        let may_create = restores || matches!(origin, Origin::Bootstrap);
+        let credentials = if may_create { &secrets.initial_credentials } else { NO_CREDENTIALS };
+        files.add(format!("{name}/{INITIAL_CREDENTIALS}"), credentials);
     }
     Ok(files)
+}
+
+/// Checks a backup, and returns the id of its cluster.
+fn check_backup(file: &Path) -> Result<String, UsageError> {
+    let verified = verify_backup(file).map_err(|error| error.to_string())?;
+
+    // The file is read a second time, which a pipe does not allow. The id becomes part of a script.
+    match parse_cluster_id(&verified.head.cluster) {
+        Ok(cluster) if file.is_file() => Ok(cluster),
+        Ok(_) => Err("--restore needs a regular file: save the backup first".into()),
+        Err(_) => Err("the backup's cluster id is malformed: pass another backup".into()),
+    }
 }
 
 /// Creates the secrets of a new cluster, and adds them to `files`.
@@ -158,11 +203,11 @@ fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, Us
     files.add("cluster.key", cluster_key.clone());
 
     let admin = create_credential(&Rights { admin: true, ..Rights::none("admin".parse()?) });
-    let credentials = format!("{}\n", admin.line);
+    let initial_credentials = format!("{}\n", admin.line);
     files.add("admin.token", format!("{}\n", admin.token));
-    files.add("credentials", credentials.clone());
+    files.add(INITIAL_CREDENTIALS, initial_credentials.clone());
 
-    Ok(Secrets { authority, cluster_key, credentials })
+    Ok(Secrets { authority, cluster_key, initial_credentials })
 }
 
 /// Reads the secrets of an earlier run. A missing one is never created again, because the servers
@@ -174,7 +219,12 @@ fn read_secrets(args: &ProvisionArgs) -> Result<Secrets, UsageError> {
     let cluster_key = read(&dir.join("cluster.key")).map_err(|UsageError(reason)| {
         format!("{reason}: pass a new directory, or one that this command has created")
     })?;
-    let credentials = read(&dir.join("credentials"))?;
+    let initial_credentials = match (has_unimported_credentials(dir), &args.restore) {
+        (false, _) => read(&dir.join(INITIAL_CREDENTIALS))?,
+        (true, Some(_)) => read(&dir.join(UNIMPORTED_CREDENTIALS))?,
+        // The running servers may have revoked some of those access tokens.
+        (true, None) => NO_CREDENTIALS.to_owned(),
+    };
 
     if args.ca_cert.is_some() {
         return Err(UsageError(format!("{} has a CA already: leave --ca-cert out", dir.display())));
@@ -182,20 +232,15 @@ fn read_secrets(args: &ProvisionArgs) -> Result<Secrets, UsageError> {
     let ca_key = args.ca_key.clone().unwrap_or_else(|| dir.join("ca.key"));
     let authority = Authority::read(&dir.join("ca.crt"), &ca_key)?;
 
-    Ok(Secrets { authority, cluster_key, credentials })
+    Ok(Secrets { authority, cluster_key, initial_credentials })
+}
+
+fn has_unimported_credentials(dir: &Path) -> bool {
+    dir.join(UNIMPORTED_CREDENTIALS).exists()
 }
 
 /// Reads the machines of earlier runs.
 fn read_servers(args: &ProvisionArgs) -> Result<Vec<Machine>, UsageError> {
-    // Seeds alone would not do: new machines at the addresses of all seeds would bootstrap.
-    if args.cluster_id.is_none() {
-        return Err(UsageError(format!(
-            "{} already has the secrets of a cluster: add --cluster-id with the id that `quorate \
-             cluster` shows or, for a new cluster, pass a new directory",
-            args.dir.display()
-        )));
-    }
-
     let file = args.dir.join(SERVERS);
     let invalid = |reason: String| {
         let file = file.display();
@@ -254,7 +299,6 @@ impl Secrets {
         files.add(format!("{dir}/{stem}.key"), issued.signing_key.serialize_pem());
         files.add(format!("{dir}/ca.crt"), self.authority.roots_pem());
         files.add(format!("{dir}/cluster.key"), self.cluster_key.clone());
-        files.add(format!("{dir}/credentials"), self.credentials.clone());
         Ok(())
     }
 }
@@ -292,6 +336,13 @@ fn print_summary(args: &ProvisionArgs, is_first_run: bool) {
     if !args.machines.is_empty() {
         print_next_steps(args, is_first_run);
     }
+    if args.restore.is_none() && has_unimported_credentials(&args.dir) {
+        println!(
+            "{dir}/{UNIMPORTED_CREDENTIALS} is from release 0.6.0. A new server gets no such file, \
+             so import the servers' access tokens into the cluster before you add one: see \
+             \"Before you upgrade\" in CHANGELOG.md."
+        );
+    }
     println!(
         "Keep the directory {dir} safe: it gives full access, and you need it to renew \
          certificates, which last a year."
@@ -300,20 +351,26 @@ fn print_summary(args: &ProvisionArgs, is_first_run: bool) {
 
 fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
     let dir = args.dir.display();
-    if !is_first_run {
+    if args.cluster_id.is_some() {
         println!("To renew a certificate, install only node.crt and node.key in /etc/quorate.");
         println!(
-            "A new server needs the current credentials and cluster key. If you have changed them \
-             on the servers, copy them into the directory {dir}, and repeat this command."
-        );
-        println!(
             "To add a server, copy its directory to it, and run the script `install` there as \
-             root. Then, in /etc/quorate.env on the older machines, add it to QUORATE_SEEDS, and \
-             delete any QUORATE_BOOTSTRAP_EXPECT."
+             root. If you have rotated the cluster key, first copy the current one to \
+             {dir}/cluster.key, and repeat this command."
         );
         return;
     }
 
+    if args.restore.is_some() {
+        let first = &args.machines[0].name;
+        println!("{first} will restore the backup. First stop all servers of the old cluster.");
+        if is_first_run {
+            println!(
+                "The CA is new, so clients need {dir}/ca.crt. If the backup has access tokens, \
+                 only those are valid: put an admin's into {dir}/admin.token."
+            );
+        }
+    }
     if args.machines.len() < TOLERANT_SERVERS_MIN {
         println!("With fewer than {TOLERANT_SERVERS_MIN} servers, cp stops if any of them fails.");
     }

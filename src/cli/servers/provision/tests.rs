@@ -16,7 +16,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
-use super::{ProvisionArgs, is_missing_or_empty, plan};
+use super::{NO_CREDENTIALS, ProvisionArgs, is_missing_or_empty, plan};
 
 const FIRST_RUN: &str = "@/out db1=10.0.0.1 db2=db2.example.com db3=fd00::3";
 
@@ -112,19 +112,39 @@ fn each_machine_gets_a_certificate_for_its_own_names_only() {
 fn a_later_run_changes_only_its_machines_and_the_list_of_servers() {
     let scratch = Scratch::new();
     scratch.provision(FIRST_RUN);
-    fs::write(scratch.path("out/credentials"), "newer\n").unwrap();
+    assert!(scratch.text("out/db1/initial-credentials").contains(r#""admin":true"#));
     let before = private_files(&scratch.path("out"));
 
     scratch.provision("@/out db4=10.0.0.4 db1=10.0.0.1 --cluster-id abc");
     let after = private_files(&scratch.path("out"));
     let changed = before.keys().filter(|file| before[*file] != after[*file]).cloned();
-    let expected =
-        ["admin", "db1/credentials", "db1/node.crt", "db1/node.key", "db1/quorate.env", "servers"];
+    let expected = [
+        "admin",
+        "db1/initial-credentials",
+        "db1/node.crt",
+        "db1/node.key",
+        "db1/quorate.env",
+        "servers",
+    ];
     assert_eq!(changed.collect::<Vec<_>>(), expected.map(|file| scratch.path("out").join(file)));
 
-    assert_eq!(scratch.text("out/db4/credentials"), "newer\n");
-    for file in ["out/db1/quorate.env", "out/db4/quorate.env"] {
-        assert!(scratch.text(file).contains("QUORATE_CLUSTER_ID=abc\n"));
+    for name in ["db1", "db4"] {
+        assert_eq!(scratch.text(&format!("out/{name}/initial-credentials")), NO_CREDENTIALS);
+        let settings = scratch.text(&format!("out/{name}/quorate.env"));
+        assert!(settings.contains("QUORATE_CLUSTER_ID=abc\n"));
+    }
+}
+
+#[test]
+fn the_credentials_file_of_an_earlier_release_is_not_copied() {
+    let scratch = Scratch::new();
+    scratch.provision(FIRST_RUN);
+    fs::rename(scratch.path("out/initial-credentials"), scratch.path("out/credentials")).unwrap();
+
+    scratch.provision("@/out db1=10.0.0.1 db4=10.0.0.4 --cluster-id abc");
+    scratch.provision("@/out --kubernetes shop");
+    for dir in ["db1", "db4", "pods"] {
+        assert_eq!(scratch.text(&format!("out/{dir}/initial-credentials")), NO_CREDENTIALS);
     }
 }
 
@@ -137,6 +157,7 @@ fn the_pods_share_a_certificate_that_can_be_renewed() {
 
     assert_ne!(scratch.text("out/pods/tls.crt"), first);
     assert_eq!(private_files(&scratch.path("out/pods")).len(), 5);
+    assert!(scratch.text("out/pods/initial-credentials").contains(r#""admin":true"#));
     for name in ["quorate-15.quorate", "quorate-cp", "quorate-2.quorate.shop.svc", "localhost"] {
         assert!(scratch.has_name("out/pods/tls.crt", name), "{name}");
     }
@@ -229,6 +250,11 @@ fn bad_arguments_are_rejected_with_advice() {
         ("@/new db1=10.0.0.1 --ca-key @/out/ca.key", "needs --ca-cert"),
         ("@ db1=10.0.0.1", "pass a new directory"),
         (FIRST_RUN, "add --cluster-id"),
+        ("@/out db1=a --restore @/out/servers", "backup"),
+        ("@/out db1=a --restore @/missing", "missing"),
+        ("@/out db1=a --restore @/a --cluster-id abc", "cannot be used with"),
+        ("@/out --restore @/a --kubernetes shop", "cannot be used with"),
+        ("@/out --restore @/a", "NAME=HOST"),
         ("@/out db4=10.0.0.4 --cluster-id=", "expected the id"),
         ("@/out db4=10.0.0.1 --cluster-id abc", "delete its line"),
         ("@/out db4=a --cluster-id abc --ca-cert @/a --ca-key @/b", "has a CA already"),
