@@ -94,8 +94,8 @@ pub use crate::wire::command::{
     ConditionFields, IfMatch, InvalidCommand, InvalidCondition, JoinBody, RegisterBody,
 };
 pub use crate::wire::credential::{
-    AddTokensBody, ChangedTokenBody, CredentialChangeBody, CredentialsBody, ListedCredentialBody,
-    ListedTokenBody, NewTokenBody, Permissions,
+    AddTokensBody, ChangedTokenBody, CredentialChangeBody, CredentialListBody,
+    ListedCredentialBody, ListedTokenBody, NewTokenBody, Permissions,
 };
 pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};

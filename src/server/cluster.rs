@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, CredentialChangeBody, CredentialsBody, FailureReason, Faults,
+    ClusterStatus, ConflictRecord, CredentialChangeBody, CredentialListBody, FailureReason, Faults,
     Mode, NodeId, RecordId, RegistryUsage, RelayedBody, Role, SelfCheckBody, quorum_of,
 };
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,11 @@ use tokio::time::Instant;
 
 use crate::credentials::{CredentialChange, CredentialRejection};
 use crate::registry::{CommandFailure, CommandOptions};
+
+/// The result of a change of the credentials. The inner error is a rejection. The outer one is a
+/// failure, such as a timeout, and says whether the change may have been made.
+pub type CredentialChangeResult =
+    Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>;
 
 /// The operations of a node that do not belong to either registry.
 #[async_trait]
@@ -76,10 +81,13 @@ pub trait Cluster: Send + Sync + 'static {
         change: CredentialChange,
         is_allowed: Box<dyn FnOnce() -> bool + Send>,
         deadline: Instant,
-    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>;
+    ) -> CredentialChangeResult;
 
     /// Returns the cluster's credentials, with every change that completed before this call.
-    async fn list_credentials(&self, deadline: Instant) -> Result<CredentialsBody, FailureReason>;
+    async fn list_credentials(
+        &self,
+        deadline: Instant,
+    ) -> Result<CredentialListBody, FailureReason>;
 
     /// Returns the usage of a registry, computed from this node's local copy.
     async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason>;

@@ -15,6 +15,7 @@
 //! // A cluster of one node.
 //! let flags = Flags::parse_from(["node", "--http", "127.0.0.1:7401", "--data", "node-1"]);
 //! let node = RunningNode::start(Config::try_from(flags.serve)?, Env::system()).await?;
+//! node.opened().await;
 //! println!("{}", node.greeting());
 //! tokio::signal::ctrl_c().await?;
 //! node.stop().await;

@@ -101,7 +101,7 @@ pub struct ChangedTokenBody {
 /// All credentials of the cluster. Those in a server's own file are not included.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CredentialsBody {
+pub struct CredentialListBody {
     /// The credentials, in the order of their names.
     pub credentials: Vec<ListedCredentialBody>,
     /// The latest start of a server. A restart forgets uses, so earlier ones may be missing.

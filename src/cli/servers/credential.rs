@@ -9,8 +9,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
 use quorate_api::{
-    AddTokensBody, Code, CredentialChangeBody, CredentialName, CredentialsBody, Name, NewTokenBody,
-    Permissions,
+    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, CredentialName, Name,
+    NewTokenBody, Permissions,
 };
 use quorate_client::{Call, Cause, Client, Error};
 use quorate_server::{
@@ -324,7 +324,7 @@ fn print_body(body: &impl Serialize) {
     print_json(&serde_json::to_vec(body).expect("a body is plain data"));
 }
 
-fn print_list(list: &CredentialsBody, format: Format) {
+fn print_list(list: &CredentialListBody, format: Format) {
     if format == Format::Json {
         return print_body(list);
     }

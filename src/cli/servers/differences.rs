@@ -28,7 +28,8 @@ pub(crate) fn find(statuses: &[ClusterStatus]) -> Vec<Difference> {
     if let Some(list) = list_if_different(statuses, |status| credentials(status, &statuses[0])) {
         let text = format!(
             "the servers have different credentials ({list}), so some reject a client that others \
-             accept: give all servers the same --credentials file"
+             accept: give all servers the same --credentials file, or move its access tokens into \
+             the cluster with `quorate credential import`"
         );
         differences.push(Difference { text, is_harmful: true });
     }

@@ -103,23 +103,32 @@ async fn run_node(
     // It gets a longer timeout, because a node that replaces its former self waits for 10 s.
     let start_timeout = 2 * ready_timeout;
     let check_readiness = async || Readiness::NotReady(health.waiting_reason().await);
+    let starting = async {
+        match RunningNode::start(config, Env::system()).await {
+            Ok(node) => Ok((node.opened().await, node)),
+            Err(error) => Err(error),
+        }
+    };
     let started = tokio::select! {
         biased;
-        started = RunningNode::start(config, Env::system()) => started,
+        started = starting => started,
         () = stop_request(exit_with_stdin) => return Ok(NodeEnd::Stopped),
         never = systemd::report_start(start_timeout, check_readiness) => match never {},
     };
-    let node = match started {
-        Ok(node) => node,
+    let (is_open, node) = match started {
+        Ok(started) => started,
         Err(error) if error.is_removed() => {
             return Ok(NodeEnd::Removed { message: error.to_string() });
         }
         Err(error) => return Err(error.into()),
     };
-    greet(&node);
+    if is_open {
+        greet(&node);
+    }
 
     // The node serves in its own tasks, so this task only waits for the end.
     let end = tokio::select! {
+        biased;
         () = stop_request(exit_with_stdin) => NodeEnd::Stopped,
         message = node.removed() => NodeEnd::Removed { message },
         never = announce_join(&node) => match never {},

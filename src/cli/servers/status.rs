@@ -97,7 +97,7 @@ fn warn_about_open_peer_ports(statuses: &[ClusterStatus]) {
     if !names.is_empty() {
         eprintln!(
             "warning: anyone who reaches the peer port of {} can join, and so bypass \
-             --credentials: give all servers --peer-cert, --peer-key, --peer-ca and \
+             the credentials: give all servers --peer-cert, --peer-key, --peer-ca and \
              --cluster-key-file",
             names.join(", ")
         );

@@ -16,7 +16,7 @@ use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
-    CredentialBody, CredentialChangeBody, CredentialName, CredentialsBody, DecodeError,
+    CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
     DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody,
     MessageBody, Mode, NameSelection, NodeId, Outcome, Permissions, Query, QueryResult, ReadyBody,
     Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
@@ -483,7 +483,7 @@ impl<'a> Call<'a, (), ()> {
 /// once it may have been applied.
 impl<'a> Call<'a, (), ()> {
     /// Lists the credentials, with the last use of each access token.
-    pub fn list_credentials() -> Call<'a, CredentialsBody, Cause> {
+    pub fn list_credentials() -> Call<'a, CredentialListBody, Cause> {
         ask_node(Method::GET, "/v1/credentials?".to_owned(), NO_BODY)
     }
 

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Method, Response};
 use quorate_api::Code;
 
 use super::request_error::RequestError;
-use crate::service::{Credentials, Principal, Service, TokenError};
+use crate::service::{Principal, Service, TokenError};
 
 const BEARER: &[u8] = b"Bearer ";
 
@@ -23,32 +23,14 @@ pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Princ
         return Ok(principal.clone());
     }
 
-    identify(&service.credentials(), request.headers())
-}
-
-/// Returns the principal of the access token in these headers.
-pub(super) fn identify(
-    credentials: &Credentials,
-    headers: &HeaderMap,
-) -> Result<Principal, AuthError> {
-    if let Some(reason) = credentials.unavailable {
-        return Err(AuthError::Unavailable(reason));
-    }
-
-    // A server without credentials ignores the header.
-    if !credentials.are_required {
-        return Ok(Principal::anybody());
-    }
-
-    match credentials.find(bearer_token(headers)?) {
-        Ok(caller) => Ok(caller.clone()),
-        Err(TokenError::Unknown) => Err(AuthError::Invalid),
-        Err(TokenError::Expired) => Err(AuthError::Expired),
-    }
+    let headers = request.headers();
+    service
+        .authenticate(|| bearer_token(headers).ok())
+        .map_err(|error| AuthError::of(error, headers))
 }
 
 /// Returns the request's access token. Rejects a repeated header, and any scheme but `Bearer`.
-fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
+pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let value = values.next().ok_or(AuthError::Missing)?;
     if values.next().is_some() {
@@ -75,6 +57,15 @@ pub(super) enum AuthError {
 }
 
 impl AuthError {
+    /// Explains why the service has rejected the request with these headers.
+    pub fn of(error: TokenError, headers: &HeaderMap) -> Self {
+        match error {
+            TokenError::Unknown => bearer_token(headers).err().unwrap_or(Self::Invalid),
+            TokenError::Expired => Self::Expired,
+            TokenError::Unavailable(reason) => Self::Unavailable(reason),
+        }
+    }
+
     /// Returns the response, which for a 401 has the challenge that RFC 6750 prescribes.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let (challenge, detail) = match self {

@@ -2,7 +2,7 @@
 //! credentials has to be sent to the leader (protocol T16).
 
 use quorate_api::{
-    AddTokensBody, Code, CredentialChangeBody, CredentialName, CredentialsBody, FailureOutcome,
+    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, CredentialName, FailureOutcome,
     ID_LEN_MAX, NewTokenBody, Permissions,
 };
 use tokio::time::Instant;
@@ -41,7 +41,7 @@ pub fn routes() -> Vec<Route> {
                 "Lists the cluster's credentials. For admins.",
             )
             .params(&[TIMEOUT])
-            .json_response::<CredentialsBody>(200, "All credentials.")
+            .json_response::<CredentialListBody>(200, "All credentials.")
             .problems(&[NODE_FAILURES]),
         change(
             Route::post("/v1/credentials", add)

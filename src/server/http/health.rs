@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::{Code, FailureReason, Mode, ReadyBody};
 
-use super::auth::identify;
+use super::auth::{AuthError, bearer_token};
 use super::params::{Kind, Param, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
@@ -76,7 +76,7 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
         return Err(not_ready(reason));
     }
 
-    if let Some(reason) = service.credentials().unavailable {
+    if let Some(reason) = service.authentication_obstacle() {
         return Err(not_ready(reason.to_owned()));
     }
 
@@ -154,8 +154,8 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
 
 /// Serves `/metrics` on a node whose API has not started yet.
 pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
-    match identify(&service.credentials.load(), headers) {
-        Ok(_) => typed_response(200, CONTENT_TYPE, WaitingScrape(service.meter.clone()).text()),
-        Err(error) => error.respond(&Method::GET),
+    match service.meter(bearer_token(headers).ok()) {
+        Ok(meter) => typed_response(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text()),
+        Err(error) => AuthError::of(error, headers).respond(&Method::GET),
     }
 }

@@ -17,7 +17,8 @@
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
 //! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
 //! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]
-//! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`], [`page`]
+//! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`],
+//!   [`page`]
 //!
 //! A file with handlers lists its routes in `routes()`, and declares each route above its handler.
 

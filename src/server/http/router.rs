@@ -257,7 +257,7 @@ impl HttpApi {
     /// server with credentials accepts any name, because the attacker's web page has no access
     /// token.
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
-        if self.context.state.service.credentials().are_required {
+        if self.context.state.service.requires_tokens() {
             return Ok(());
         }
         origins::check_host(&self.context.state, uri, headers)

@@ -20,25 +20,25 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ApStatus, BrokenLink, ClusterStatus, ConflictRecord, CredentialChangeBody, CredentialsBody,
-    FailureReason, Faults, LimitedResource, LinkFault, LostTraffic, MemoryShare, MemoryStatus,
-    Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus,
-    RelayedBody, Role, SelfCheckBody, ServerSettings, TableLimit,
+    ApStatus, BrokenLink, ClusterStatus, ConflictRecord, CredentialListBody, FailureReason, Faults,
+    LimitedResource, LinkFault, LostTraffic, MemoryShare, MemoryStatus, Mode, NodeId, NodeStatus,
+    PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus, RelayedBody, Role,
+    SelfCheckBody, ServerSettings, TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
-use super::credential_keeper::CredentialKeeper;
+use super::credential_sync::CredentialSync;
 use super::identity_store::IdentityStore;
 use super::relay::Relay;
 use super::self_check::SelfCheck;
 use super::usage::registry_usage;
 use crate::cluster::{
-    Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection,
-    one_more_raises_quorum, promotion_waits,
+    Backup, Cluster, CredentialChangeResult, MembershipChange, MembershipOutcome,
+    MembershipRejection, one_more_raises_quorum, promotion_waits,
 };
-use crate::credentials::{CredentialChange, CredentialRejection};
+use crate::credentials::CredentialChange;
 use crate::gossip::GossipNode;
 use crate::limits::Budget;
 use crate::metrics::FileGauges;
@@ -76,7 +76,7 @@ pub struct NodeView {
     pub reported_removal: watch::Sender<Option<String>>,
     pub started: Instant,
     pub default_mode: Mode,
-    pub credentials: Arc<CredentialKeeper>,
+    pub credentials: Arc<CredentialSync>,
     pub has_open_peer_port: bool,
     pub self_check: SelfCheck,
     pub relay: Relay,
@@ -404,11 +404,14 @@ impl Cluster for NodeView {
         change: CredentialChange,
         is_allowed: Box<dyn FnOnce() -> bool + Send>,
         deadline: Instant,
-    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure> {
+    ) -> CredentialChangeResult {
         self.credentials.change(change, is_allowed, deadline).await
     }
 
-    async fn list_credentials(&self, deadline: Instant) -> Result<CredentialsBody, FailureReason> {
+    async fn list_credentials(
+        &self,
+        deadline: Instant,
+    ) -> Result<CredentialListBody, FailureReason> {
         self.credentials.list(deadline).await
     }
 

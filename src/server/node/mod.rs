@@ -9,9 +9,9 @@
 //!
 //! - [`config`], [`flags`]: flags and environment variables
 //! - [`security`], [`reload`]: certificates, credentials and keys, and how they are reloaded
-//! - [`credential_copy`], [`credential_keeper`]: this node's copy of the cluster's credentials, and
+//! - [`credential_copy`], [`credential_sync`]: this node's copy of the cluster's credentials, and
 //!   how it is kept current
-//! - [`startup`]: the stages of the start
+//! - [`startup`], [`opening`], [`start_error`]: the stages of the start, and how they fail
 //! - [`settings`]: what the configuration means for the transport and the registries
 //! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
@@ -44,7 +44,7 @@ mod cluster_id_file;
 pub mod config;
 mod cp_slot;
 mod credential_copy;
-mod credential_keeper;
+mod credential_sync;
 mod directory;
 pub mod flags;
 pub mod identity;
@@ -58,6 +58,7 @@ mod new_cluster;
 mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
+mod opening;
 mod poll;
 mod relay;
 mod reload;
@@ -67,6 +68,7 @@ mod seed_check;
 pub mod seeds;
 mod self_check;
 mod settings;
+mod start_error;
 mod starts;
 mod startup;
 mod status_changes;

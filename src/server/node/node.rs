@@ -33,7 +33,7 @@ const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a stopping leader waits for its successor to be elected (protocol C19).
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that serves its clients. [`RunningNode::start`] creates it.
+/// A node that is a member of its cluster. [`RunningNode::start`] creates it.
 ///
 /// Dropping it does not abort its tasks. Call [`RunningNode::stop`] for that.
 pub struct RunningNode {
@@ -51,7 +51,7 @@ pub struct RunningNode {
     pub(super) cp: Arc<CpSlot>,
     pub(super) gossip: Arc<GossipNode>,
     pub(super) transport: PeerTransport,
-    /// The reason why this node reports that it is not ready. Empty until the drain begins.
+    /// The reason why this node reports that it is not ready. Empty from its opening to its drain.
     pub(super) unready_reason: watch::Sender<String>,
     /// Makes `http_task` finish its requests and end.
     pub(super) stop_http: oneshot::Sender<()>,
@@ -71,6 +71,16 @@ pub struct RunningNode {
 impl RunningNode {
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// Waits until this node serves clients. Returns false if it is removed from its cluster first.
+    pub async fn opened(&self) -> bool {
+        let mut unready_reason = self.unready_reason.subscribe();
+        tokio::select! {
+            biased;
+            _ = unready_reason.wait_for(String::is_empty) => true,
+            _ = self.removed() => false,
+        }
     }
 
     /// Checks that this node serves both modes, as `/readyz` does. The error says why it does not.

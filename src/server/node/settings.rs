@@ -14,7 +14,7 @@ use super::flags::host_name;
 use super::identity::StoredIdentity;
 use crate::env::Env;
 use crate::gossip::GossipConfig;
-use crate::limits::Budget;
+use crate::limits::{BUDGET_MIN, Budget};
 use crate::net::identity::{NodeInfo, RELEASE};
 use crate::raft::RaftConfig;
 use crate::raft::replication::autopilot::DeadMemberPolicy;
@@ -132,4 +132,27 @@ pub fn gossip_config(
         gossip.page_bytes = thresholds.page_bytes;
     }
     gossip
+}
+
+/// Returns a warning for the operator if this node has less memory than the smallest budget.
+pub(super) fn memory_notice(config: &Config) -> Option<String> {
+    if config.memory >= BUDGET_MIN {
+        return None;
+    }
+
+    let has_mib = config.memory >> 20;
+    let needs_mib = BUDGET_MIN >> 20;
+    Some(format!(
+        "this server may be killed: its cgroup has {has_mib} MiB; give it {needs_mib} MiB or more"
+    ))
+}
+
+pub(super) fn warn_about_dead_voters(config: &Config) {
+    if config.remove_dead_after.is_some() && config.min_voters.is_none() {
+        tracing::warn!(
+            "--remove-dead-after-ms removes a dead voter only while a new server is waiting: add \
+             --min-voters with the intended number of voters, or a rollout that starts each new \
+             server first leaves dead voters behind"
+        );
+    }
 }

@@ -9,22 +9,20 @@
 //! 3. Open the transport to the peers.
 //! 4. Start the two registries: `cp`, which uses Raft, and `ap`, which uses gossip.
 //! 5. Spawn the tasks that admit new nodes, follow the membership, and monitor the node.
-//! 6. Catch up with the cluster's credentials, and install the HTTP API.
+//! 6. Spawn the task that catches up with the cluster's credentials, and installs the HTTP API.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::pin::pin;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_api::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 use super::bootstrap::Newcomer;
 use super::cluster::{NodeView, observe_usage, redial_rejected};
@@ -32,28 +30,32 @@ use super::cluster_id_file;
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use super::credential_copy::CredentialCopy;
-use super::credential_keeper::CredentialKeeper;
+use super::credential_sync::CredentialSync;
 use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
-use super::identity::{self, ClusterRecord, IdentityError, StoredIdentity};
+use super::identity::{self, ClusterRecord, StoredIdentity};
 use super::identity_store::IdentityStore;
 use super::membership_task::MembershipTask;
 use super::monitor::Monitor;
 use super::newcomers::{self, Seed};
 use super::node::RunningNode;
+use super::opening::{Opening, check_peer_port, report_if_slow};
 use super::relay::Relay;
 use super::reload::FileReloader;
 use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
-use super::settings::{advertised_peer_address, gossip_config, own_info, raft_config};
+use super::settings::{
+    advertised_peer_address, gossip_config, memory_notice, own_info, raft_config,
+    warn_about_dead_voters,
+};
+use super::start_error::{NodeError, listen_error, task_error};
 use super::starts::StartsFile;
-use crate::cluster::Cluster;
 use crate::delivery::MessageRouter;
 use crate::env::Env;
 use crate::env::network::BoundAddress;
 use crate::gossip::{self, GossipConfig};
 use crate::http::{self, ApiSlot, HttpConfig};
-use crate::limits::{BUDGET_MIN, Budget, OpenConnections};
+use crate::limits::{Budget, OpenConnections};
 use crate::metrics::{self, Meter};
 use crate::net::connection::Connection;
 use crate::net::fault::FaultTable;
@@ -62,35 +64,12 @@ use crate::net::security::PeerSecurity;
 use crate::net::transport::PeerTransport;
 use crate::raft::formats::v4;
 use crate::raft::types::version_of;
-use crate::raft::{self, RaftConfig, RaftStartError};
+use crate::raft::{RaftConfig, RaftStartError};
 use crate::service::{Backends, Service, WaitingService};
 
-/// The reason why a node does not start, as one line that says how to fix it.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    /// A security file is unusable, or the node's peer port would bypass its credentials.
-    #[error("{0}")]
-    Security(String),
-    #[error("cannot listen for {what} at {at}: {source}; {advice}")]
-    Listen { what: &'static str, at: SocketAddr, source: io::Error, advice: String },
-    #[error("cp cannot start: {0}")]
-    Raft(#[from] raft::RaftStartError),
-    #[error("ap cannot start: {0}")]
-    Gossip(#[from] gossip::GossipStartError),
-}
-
-impl NodeError {
-    /// Returns whether the node was removed from its cluster, so that it will never start again.
-    pub fn is_removed(&self) -> bool {
-        matches!(self, Self::Identity(IdentityError::Removed { .. }))
-    }
-}
-
 impl RunningNode {
-    /// Starts a node. When this returns, the node serves clients, but may still be looking for its
-    /// peers.
+    /// Starts a node. When this returns, the node is a member of its cluster, but may still be
+    /// looking for its peers. [`RunningNode::opened`] waits until it serves clients.
     pub fn start(config: Config, env: Env) -> BoxFuture<'static, Result<Self, NodeError>> {
         // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
         // here much of the server. A boxed future is compiled once, in this crate.
@@ -123,7 +102,6 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     report_if_slow(directory.check(), &node.config.data, &node.unready_reason).await;
 
     let removed = node.spawn_cluster_tasks(identity.node, &view, seed_requests);
-    node.catch_up_with_credentials(&view, removed.clone()).await?;
     let service = node.build_service(&view, peers.addresses);
     Ok(node.open_to_clients(identity, &view, service, removed))
 }
@@ -201,7 +179,7 @@ impl StartingNode {
 
         let identity = open_identity(config.clone(), &env, name).await?;
         let credentials = CredentialCopy::open(&env, &config.data, credential_files).await;
-        check_peer_port(&config, &credentials)?;
+        check_peer_port(&config, &credentials).map_err(NodeError::Security)?;
 
         let http_error = |error| listen_error("clients", "--http", config.http, error);
         let peer_error = |error| listen_error("peers", "--peer", config.peer, error);
@@ -408,7 +386,7 @@ impl StartingNode {
         let (_, gossip) = report_if_slow(starting, &self.config.data, &self.unready_reason).await?;
         self.spawn(cp.clone().start_when_there_is_room(raft, transport.clone()));
 
-        let credentials = CredentialKeeper::new(
+        let credentials = CredentialSync::new(
             self.credentials.clone(),
             cp.clone(),
             self.store.clone(),
@@ -470,44 +448,6 @@ impl StartingNode {
         removed_receiver
     }
 
-    /// Waits until this node can tell which access tokens are valid (protocol T16).
-    async fn catch_up_with_credentials(
-        &mut self,
-        view: &NodeView,
-        mut removed: watch::Receiver<Option<String>>,
-    ) -> Result<(), NodeError> {
-        const REASON_PERIOD: Duration = Duration::from_millis(250);
-        const WAITING: &str =
-            "this server needs a quorum to catch up with the cluster's credentials";
-
-        let explaining = async {
-            loop {
-                let reason =
-                    view.suspension().or_else(|| view.rejected()).or_else(|| view.joining());
-                self.unready_reason.send_replace(reason.unwrap_or_else(|| WAITING.to_owned()));
-                sleep(REASON_PERIOD).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = view.credentials.catch_up() => {}
-            _ = removed.wait_for(Option::is_some) => {
-                let dir = self.config.data.display().to_string();
-                return Err(IdentityError::Removed { dir, node: self.store.current().node }.into());
-            }
-            () = explaining => {}
-        }
-        check_peer_port(&self.config, &self.credentials)?;
-
-        // With a copy on its disk, a node that has served can do so again without a quorum. The
-        // task repeats a write that fails.
-        let _ =
-            report_if_slow(self.credentials.write(), &self.config.data, &self.unready_reason).await;
-        self.spawn(self.credentials.clone().write_changes());
-        self.credentials.finish_start();
-        Ok(())
-    }
-
     /// Builds the service that the HTTP API calls. `members` has the peer addresses at this start.
     fn build_service(&self, view: &Arc<NodeView>, members: BTreeMap<NodeId, String>) -> Service {
         let cp = view.cp.clone();
@@ -532,11 +472,11 @@ impl StartingNode {
             .with_credentials(self.credentials.current.clone())
     }
 
-    /// Installs the HTTP API, which completes the start.
+    /// Builds the HTTP API, and spawns the task that installs it.
     fn open_to_clients(
         mut self,
         identity: StoredIdentity,
-        view: &NodeView,
+        view: &Arc<NodeView>,
         service: Service,
         removed: watch::Receiver<Option<String>>,
     ) -> RunningNode {
@@ -557,11 +497,15 @@ impl StartingNode {
             max_body_bytes: self.budget.bodies(),
         });
 
-        // The reason for waiting is cleared last, so that a node never looks ready without its API.
-        view.gossip.open_to_clients();
-        self.spawn(view.relay.serve(api.clone()));
-        self.api_slot.set(api.clone());
-        self.unready_reason.send_replace(String::new());
+        let opening = Opening {
+            config: config.clone(),
+            env: self.env.clone(),
+            view: view.clone(),
+            api: api.clone(),
+            api_slot: self.api_slot.clone(),
+            unready_reason: self.unready_reason.clone(),
+        };
+        self.spawn(opening.run());
 
         RunningNode {
             id: identity.node,
@@ -588,24 +532,6 @@ impl StartingNode {
     /// Spawns a task that runs until the node stops.
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.push(tokio::spawn(task).abort_handle());
-    }
-}
-
-/// Rejects a node whose credentials could be bypassed through its peer port.
-fn check_peer_port(config: &Config, credentials: &CredentialCopy) -> Result<(), NodeError> {
-    if !credentials.are_required() {
-        return Ok(());
-    }
-    config.security.check_peer_port(config.peer).map_err(NodeError::Security)
-}
-
-fn warn_about_dead_voters(config: &Config) {
-    if config.remove_dead_after.is_some() && config.min_voters.is_none() {
-        tracing::warn!(
-            "--remove-dead-after-ms removes a dead voter only while a new server is waiting: add \
-             --min-voters with the intended number of voters, or a rollout that starts each new \
-             server first leaves dead voters behind"
-        );
     }
 }
 
@@ -646,19 +572,6 @@ fn current_members(cp: &CpSlot, at_start: &BTreeMap<NodeId, String>) -> BTreeMap
     }
 }
 
-/// Returns a warning for the operator if this node has less memory than the smallest budget.
-fn memory_notice(config: &Config) -> Option<String> {
-    if config.memory >= BUDGET_MIN {
-        return None;
-    }
-
-    let has_mib = config.memory >> 20;
-    let needs_mib = BUDGET_MIN >> 20;
-    Some(format!(
-        "this server may be killed: its cgroup has {has_mib} MiB; give it {needs_mib} MiB or more"
-    ))
-}
-
 /// Waits until a node with an empty disk has a cluster, and closes its transport.
 async fn find_cluster(newcomer: Newcomer, unready_reason: &watch::Sender<String>) -> ClusterRecord {
     // The node responds to polls while it polls, because the other empty nodes wait for it too.
@@ -674,34 +587,6 @@ async fn find_cluster(newcomer: Newcomer, unready_reason: &watch::Sender<String>
     // This transport has no node id. The member's transport takes over its port.
     newcomer.transport.close();
     record
-}
-
-/// Awaits a step that depends only on the disk in `data`. If the step is slow, reports that in the
-/// log and at `/readyz`.
-async fn report_if_slow<T>(
-    work: impl Future<Output = T>,
-    data: &Path,
-    unready_reason: &watch::Sender<String>,
-) -> T {
-    const REPORT_AFTER: Duration = Duration::from_secs(5);
-
-    let mut work = pin!(work);
-    if let Ok(output) = timeout(REPORT_AFTER, &mut work).await {
-        return output;
-    }
-
-    // The step is never given up, because a large database and a hanging disk look the same.
-    let reason = format!(
-        "this server is still reading or writing {}: unless it holds a lot of data, check whether \
-         that disk hangs",
-        data.display()
-    );
-    tracing::warn!("{reason}");
-
-    let previous_reason = unready_reason.send_replace(reason);
-    let output = work.await;
-    unready_reason.send_replace(previous_reason);
-    output
 }
 
 /// Locks the data directory, and durably records the id of this start. Returns the locked file, and
@@ -720,26 +605,4 @@ async fn record_start(
         Ok((file, starts))
     });
     recording.await.map_err(task_error)?
-}
-
-/// Converts the error of a blocking task that did not run to its end.
-fn task_error(reason: io::Error) -> RaftStartError {
-    RaftStartError::Raft(reason.to_string())
-}
-
-/// Returns the error for a port that cannot be opened, with advice that names its flag.
-fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Error) -> NodeError {
-    let advice = match source.kind() {
-        io::ErrorKind::AddrInUse => {
-            format!("another process listens there: stop it or choose another {flag}")
-        }
-        io::ErrorKind::AddrNotAvailable => {
-            format!("this machine has no such address: choose another {flag}")
-        }
-        io::ErrorKind::PermissionDenied => {
-            format!("that port needs more privileges: choose another {flag}")
-        }
-        _ => format!("choose another {flag}"),
-    };
-    NodeError::Listen { what, at, source, advice }
 }

@@ -1,4 +1,4 @@
-//! Reads and writes the cluster's credentials, for the node's `CredentialKeeper`.
+//! Reads and writes the cluster's credentials, for the node's `CredentialSync`.
 
 use std::sync::Arc;
 

@@ -10,17 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use quorate_api::{
-    CredentialChangeBody, CredentialName, CredentialsBody, FailureReason, UnixMillis,
-};
+use quorate_api::{CredentialListBody, CredentialName, FailureReason, UnixMillis};
 use ring::hmac;
 use tokio::time::{Instant, sleep};
 
 use super::audit::{AuditedRequest, describe_failure};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
+use crate::cluster::CredentialChangeResult;
 use crate::credentials::{
-    ClusterCredentials, CredentialChange, CredentialRejection, CredentialsFile, Rights, TokenHash,
+    ClusterCredentials, CredentialChange, CredentialsFile, Rights, TokenHash,
 };
 use crate::env::clock::{Clock, SystemClock};
 use crate::limits::Usage;
@@ -62,6 +61,8 @@ pub struct Credentials {
 pub enum TokenError {
     Unknown,
     Expired,
+    /// The server cannot judge any access token now, for this reason.
+    Unavailable(&'static str),
 }
 
 impl Default for Credentials {
@@ -137,8 +138,22 @@ impl Credentials {
         HEXLOWER.encode(&hmac::sign(&key, &self.fingerprint.0).as_ref()[..DIGEST_LEN])
     }
 
+    /// Returns the principal of a client. `token` reads its access token, if one is required.
+    pub(super) fn authenticate<'t>(
+        &self,
+        token: impl FnOnce() -> Option<&'t [u8]>,
+    ) -> Result<Principal, TokenError> {
+        if let Some(reason) = self.unavailable {
+            return Err(TokenError::Unavailable(reason));
+        }
+        if !self.are_required {
+            return Ok(Principal::anybody());
+        }
+        self.find(token().ok_or(TokenError::Unknown)?).cloned()
+    }
+
     /// Returns the principal of an access token, and records the token's use.
-    pub fn find(&self, token: &[u8]) -> Result<&Principal, TokenError> {
+    fn find(&self, token: &[u8]) -> Result<&Principal, TokenError> {
         let caller = self.tokens.get(&TokenHash::of(token)).ok_or(TokenError::Unknown)?;
 
         let now = self.now();
@@ -234,15 +249,13 @@ impl Revocation {
 }
 
 impl Service {
-    /// Changes the cluster's credentials. From the outside in, the three results are those of the
-    /// permission check, of delivering the request, and of the change.
+    /// Changes the cluster's credentials.
     pub async fn change_credentials(
         &self,
         caller: &Principal,
         change: CredentialChange,
         deadline: Instant,
-    ) -> Result<Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>, Forbidden>
-    {
+    ) -> Result<CredentialChangeResult, Forbidden> {
         caller.check_admin("change credentials")?;
 
         // Each access token gets a line of its own in the audit log.
@@ -289,7 +302,7 @@ impl Service {
         &self,
         caller: &Principal,
         deadline: Instant,
-    ) -> Result<Result<CredentialsBody, FailureReason>, Forbidden> {
+    ) -> Result<Result<CredentialListBody, FailureReason>, Forbidden> {
         caller.check_admin("list credentials")?;
 
         let listing = self.backends.cluster.list_credentials(deadline);

@@ -35,7 +35,6 @@ mod visibility;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::Guard;
 use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
@@ -100,14 +99,26 @@ impl Service {
         Self { credentials, ..self }
     }
 
-    /// Returns the credentials as they are now.
-    pub fn credentials(&self) -> Guard<Arc<Credentials>> {
-        self.credentials.load()
+    /// Returns the principal of a client. `token` reads its access token, if one is required.
+    pub fn authenticate<'t>(
+        &self,
+        token: impl FnOnce() -> Option<&'t [u8]>,
+    ) -> Result<Principal, TokenError> {
+        self.credentials.load().authenticate(token)
+    }
+
+    pub fn requires_tokens(&self) -> bool {
+        self.credentials.load().are_required
+    }
+
+    /// Returns the reason if this server cannot judge any access token now.
+    pub fn authentication_obstacle(&self) -> Option<&'static str> {
+        self.credentials.load().unavailable
     }
 
     /// Returns whether the client's access token has been revoked, or its permissions have changed.
     pub fn is_revoked(&self, caller: &Principal) -> bool {
-        !self.credentials().still_accepts(caller)
+        !self.credentials.load().still_accepts(caller)
     }
 
     /// Returns a handle for waiting until [`Service::is_revoked`] is true.
@@ -140,6 +151,13 @@ impl Service {
 pub struct WaitingService {
     pub meter: Meter,
     pub credentials: CurrentCredentials,
+}
+
+impl WaitingService {
+    /// Returns the meter, if a client with this access token may read it.
+    pub fn meter(&self, token: Option<&[u8]>) -> Result<&Meter, TokenError> {
+        self.credentials.load().authenticate(|| token).map(|_| &self.meter)
+    }
 }
 
 impl Default for WaitingService {

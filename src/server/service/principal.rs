@@ -69,7 +69,7 @@ pub struct Forbidden(String);
 
 impl Principal {
     /// Returns the principal for a server without credentials, which may do everything.
-    pub fn anybody() -> Self {
+    pub(super) fn anybody() -> Self {
         Self { identity: Identity::Unrestricted, address: None }
     }
 

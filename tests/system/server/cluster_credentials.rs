@@ -233,9 +233,9 @@ fn a_revoked_access_token_is_rejected_after_downtime_on_a_new_server_and_despite
 }
 
 #[test]
-fn a_server_whose_disk_is_full_stops_serving_when_it_misses_a_revocation() {
+fn a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation() {
     if !crate::full_disk::in_own_mounts(
-        "cluster_credentials::a_server_whose_disk_is_full_stops_serving_when_it_misses_a_revocation",
+        "cluster_credentials::a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation",
     ) {
         return;
     }

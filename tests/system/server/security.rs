@@ -294,7 +294,7 @@ fn an_unprotected_address_causes_a_warning_unless_it_is_loopback() {
     let flags = |host: &str| [format!("{host}:{http}"), format!("{host}:{peer}")];
     let [open_http, open_peer] = flags("0.0.0.0");
     let printed = stderr(&start_and_stop(&["--http", &open_http, "--peer", &open_peer]));
-    for missing in ["--tls-cert", "--credentials", "--peer-cert"] {
+    for missing in ["--tls-cert", "--initial-credentials", "--peer-cert"] {
         assert_eq!(
             printed
                 .lines()
@@ -490,7 +490,7 @@ fn no_other_cryptography_is_linked() {
 }
 
 #[test]
-fn credentials_with_an_open_peer_port_stop_only_a_new_server() {
+fn credentials_with_an_open_peer_port_stop_a_server_unless_a_flag_allows_that() {
     let dir = temporary();
     let file = |name: &str| dir.path().join(name).display().to_string();
     let (token, line) = new_credential(&["boss", "--admin"]);
@@ -505,10 +505,11 @@ fn credentials_with_an_open_peer_port_stop_only_a_new_server() {
 
     nodes.restart_by(0, |mut command| command.arg("--allow-open-peer-port").spawn());
     nodes.wait_ready(0);
-    nodes.end(0);
-    nodes.restart(0);
-    nodes.wait_ready(0);
     let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
     let warnings = stderr(&quorate(&["cluster", &endpoint, "--credential-file", &file("token")]));
     assert!(warnings.contains("the peer port of node-1"), "{warnings}");
+
+    nodes.end(0);
+    nodes.restart(0);
+    assert!(!nodes.wait_ended(0).success(), "a member is not exempt");
 }

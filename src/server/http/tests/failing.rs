@@ -8,9 +8,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults,
-    Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, QueryResult, Recipient, RecordId,
-    RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token, WatchRequest,
+    Action, ApStatus, ClusterStatus, ConflictRecord, CpStatus, CredentialListBody, DiskStatus,
+    FailureReason, Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, QueryResult,
+    Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token,
+    WatchRequest,
 };
 use test_support::own_process::in_own_process;
 use test_support::raw;
@@ -19,7 +20,11 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::support::{Scripted, Server, backends, reference, state, state_of, valid_body};
-use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::cluster::{
+    Backup, Cluster, CredentialChangeResult, MembershipChange, MembershipOutcome,
+    MembershipRejection,
+};
+use crate::credentials::CredentialChange;
 use crate::http::HttpConfig;
 use crate::messages::{InboxReader, Messaging};
 use crate::registry::{
@@ -192,6 +197,19 @@ impl Cluster for Broken {
     }
 
     async fn take_snapshot(&self, _: Instant) -> Result<u64, FailureReason> {
+        Err(self.reason().await)
+    }
+
+    async fn change_credentials(
+        &self,
+        _: CredentialChange,
+        _: Box<dyn FnOnce() -> bool + Send>,
+        _: Instant,
+    ) -> CredentialChangeResult {
+        Err(self.failure().await)
+    }
+
+    async fn list_credentials(&self, _: Instant) -> Result<CredentialListBody, FailureReason> {
         Err(self.reason().await)
     }
 

@@ -372,7 +372,8 @@ async fn a_request_for_admins_is_rejected_with_its_own_name() {
     for (method, path, action) in [
         (Method::POST, "/v1/cluster/upgrade", "change the cluster"),
         (Method::POST, "/v1/cluster/snapshot", "take a snapshot"),
-        (Method::GET, "/v1/cluster/backup", "take a backup"),
+        (Method::GET, "/v1/credentials", "list credentials"),
+        (Method::DELETE, "/v1/credentials/team", "change credentials"),
         (Method::PUT, "/v1/faults", "inject faults"),
         (Method::DELETE, "/v1/faults", "inject faults"),
     ] {
@@ -380,4 +381,8 @@ async fn a_request_for_admins_is_rejected_with_its_own_name() {
         let detail = format!("this credential may not {action}; use the access token of an admin");
         assert_eq!(problem["detail"], detail);
     }
+
+    let (_, problem) = send(&api, &team, Method::GET, "/v1/cluster/backup", "").await;
+    let detail = "this credential may not take a backup; use a credential with --backup or --admin";
+    assert_eq!(problem["detail"], detail);
 }

@@ -7,17 +7,20 @@ use std::sync::{Arc, Mutex, Weak};
 use async_trait::async_trait;
 use quorate_api::{
     Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
-    CredentialChangeBody, CredentialsBody, DiskStatus, FailureReason, Faults, Holder, InboxMessage,
-    KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query, QueryResult,
-    Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Role, Token,
-    UnixMillis, WatchMessage, WatchRequest,
+    CredentialChangeBody, CredentialListBody, DiskStatus, FailureReason, Faults, Holder,
+    InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
+    QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision,
+    Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
-use crate::credentials::{CredentialChange, CredentialRejection};
+use crate::cluster::{
+    Backup, Cluster, CredentialChangeResult, MembershipChange, MembershipOutcome,
+    MembershipRejection,
+};
+use crate::credentials::CredentialChange;
 use crate::http::{HttpApi, HttpConfig, ServeOptions, router, serve_with};
 use crate::limits::Budget;
 use crate::messages::{InboxQueue, InboxReader, Messaging};
@@ -373,12 +376,15 @@ impl Cluster for FixedCluster {
         _: CredentialChange,
         _: Box<dyn FnOnce() -> bool + Send>,
         _: Instant,
-    ) -> Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure> {
+    ) -> CredentialChangeResult {
         Ok(Ok(CredentialChangeBody::default()))
     }
 
-    async fn list_credentials(&self, _: Instant) -> Result<CredentialsBody, FailureReason> {
-        Ok(CredentialsBody { uses_since: "1970-01-01T00:00:00Z".to_owned(), ..Default::default() })
+    async fn list_credentials(&self, _: Instant) -> Result<CredentialListBody, FailureReason> {
+        Ok(CredentialListBody {
+            uses_since: "1970-01-01T00:00:00Z".to_owned(),
+            ..Default::default()
+        })
     }
 
     async fn backup(&self, _: Instant) -> Result<Backup, FailureReason> {

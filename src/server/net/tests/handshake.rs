@@ -42,7 +42,7 @@ fn the_handshake_has_its_golden_bytes() {
         Rejected => HelloReply::Rejected { reason: "why".into(), removed: true },
         HasStart => HelloReply::HasStart(500),
     }));
-    golden.parts(variants!(Purpose {
+    let mut purposes = variants!(Purpose {
         Replication => Purpose::Replication,
         Heartbeat => Purpose::Heartbeat,
         Election => Purpose::Election,
@@ -55,7 +55,11 @@ fn the_handshake_has_its_golden_bytes() {
         Bootstrap => Purpose::Bootstrap,
         Relay => Purpose::Relay,
         Credentials => Purpose::Credentials,
-    }));
+    });
+    // Version 4 adds the last one.
+    let (_, added) = purposes.pop().unwrap();
+    assert_eq!(postcard::to_allocvec(&added).unwrap(), [11]);
+    golden.parts(purposes);
 
     // The request to a seed, and each of its responses.
     let cluster = Some("blue".into());

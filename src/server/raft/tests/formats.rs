@@ -34,8 +34,6 @@ use crate::raft::replication::message::{
 use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::Events;
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::registry::{CommandFailure, KeepAlive};

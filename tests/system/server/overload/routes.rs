@@ -154,7 +154,10 @@ fn bodies_of(template: &str) -> Vec<Value> {
             vec![json!({"leases": vec!["greedy"; 16]}), json!({"leases": vec!["greedy"; 1_000]})]
         }
         "/leases/{id}/keepalive" => vec![json!({}), json!({"seen": vec!["1.1.1"; 1_000]})],
-        "/v1/faults" | "/v1/cluster/transfer-leader" => vec![json!({})],
+        "/v1/credentials" => vec![json!({"tokens": [{"name": "greedy"}]})],
+        "/v1/faults" | "/v1/cluster/transfer-leader" | "/v1/credentials/{credential}" => {
+            vec![json!({})]
+        }
         _ => panic!("add bodies for {template}"),
     }
 }

@@ -19,13 +19,15 @@ static DESCRIPTION: LazyLock<Value> =
     LazyLock::new(|| include_str!("../../../../data/golden/openapi.json").parse().unwrap());
 
 /// The paths that this workload leaves out.
-const LEFT_OUT: [&str; 3] = [
+const LEFT_OUT: [&str; 4] = [
     // These two are faults of the referee, whose checks have to know about them. No seed promotes a
     // learner by hand, and `can-stop` uses the relay.
     "/v1/cluster/nodes/",
     "/v1/cluster/transfer-leader",
     // The simulation injects its faults below the server.
     "/v1/faults",
+    // `clients/revocations.rs` changes the credentials, and keeps the access tokens valid.
+    "/v1/credentials",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
 const ONLY_IN_CP: [&str; 3] = ["forward", "keep_meta", "quorate-epoch"];

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use minicbor::bytes::ByteArray;
 use minicbor::{Decode, Encode};
 use quorate_api::{
-    CredentialChangeBody, CredentialsBody, FailureReason, ListedCredentialBody, ListedTokenBody,
+    CredentialChangeBody, CredentialListBody, FailureReason, ListedCredentialBody, ListedTokenBody,
     UnixMillis, write,
 };
 use tokio::sync::Mutex;
@@ -25,6 +25,7 @@ use super::cp_slot::CpSlot;
 use super::credential_copy::CredentialCopy;
 use super::identity_store::IdentityStore;
 use super::security::PEER_ADVICE;
+use crate::cluster::CredentialChangeResult;
 use crate::credentials::{CredentialChange, CredentialRejection, TokenHash, plan};
 use crate::env::Env;
 use crate::net::identity::Purpose;
@@ -76,13 +77,10 @@ struct CopyReport {
     last_uses: Vec<(ByteArray<32>, u64)>,
 }
 
-/// The report of each member that has responded, by its node name.
+/// The report of each member by its node name, or `None` if it has not responded.
 type CopyReports = BTreeMap<String, Option<CopyReport>>;
 
-/// The result of a change. The inner error is a rejection, and the outer one a failure.
-type ChangeResult = Result<Result<CredentialChangeBody, CredentialRejection>, CommandFailure>;
-
-pub struct CredentialKeeper {
+pub struct CredentialSync {
     pub copy: Arc<CredentialCopy>,
     cp: Arc<CpSlot>,
     identity: Arc<IdentityStore>,
@@ -99,7 +97,7 @@ pub struct CredentialKeeper {
 }
 
 /// Keeping the copy current.
-impl CredentialKeeper {
+impl CredentialSync {
     pub fn new(
         copy: Arc<CredentialCopy>,
         cp: Arc<CpSlot>,
@@ -129,11 +127,11 @@ impl CredentialKeeper {
 
     /// Runs the background work, until the task is aborted.
     pub async fn run(self: Arc<Self>, transport: PeerTransport) {
-        let keeper = self.clone();
+        let sync = self.clone();
         let serving = rpc::serve(transport.accept(Purpose::Credentials), move |_, request| {
             let inquiry = minicbor::decode(request).ok()?;
-            let keeper = keeper.clone();
-            Some(async move { encode(&keeper.report(inquiry).await) })
+            let sync = sync.clone();
+            Some(async move { encode(&sync.report(inquiry).await) })
         });
         tokio::join!(biased; serving, self.follow_log(), self.compare(), self.import_initial());
     }
@@ -277,14 +275,14 @@ impl CredentialKeeper {
 }
 
 /// The requests of admins.
-impl CredentialKeeper {
+impl CredentialSync {
     /// Implements [`Cluster::change_credentials`](crate::cluster::Cluster::change_credentials).
     pub async fn change(
         self: &Arc<Self>,
         change: CredentialChange,
         is_allowed: Box<dyn FnOnce() -> bool + Send>,
         deadline: Instant,
-    ) -> ChangeResult {
+    ) -> CredentialChangeResult {
         let log = self.log().map_err(CommandFailure::NotApplied)?;
         let locking = timeout_at(deadline, self.change_lock.clone().lock_owned());
         let guard = locking.await.or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))?;
@@ -360,7 +358,7 @@ impl CredentialKeeper {
     }
 
     /// Implements [`Cluster::list_credentials`](crate::cluster::Cluster::list_credentials).
-    pub async fn list(&self, deadline: Instant) -> Result<CredentialsBody, FailureReason> {
+    pub async fn list(&self, deadline: Instant) -> Result<CredentialListBody, FailureReason> {
         let cluster = self.log()?.read(deadline).await?;
         let reports = match cluster.generation {
             0 => CopyReports::new(),
@@ -395,7 +393,7 @@ impl CredentialKeeper {
             permissions: rights.permissions(),
             tokens: by_name.remove(name).unwrap_or_default(),
         });
-        Ok(CredentialsBody {
+        Ok(CredentialListBody {
             credentials: credentials.collect(),
             uses_since: time(UnixMillis(started_at)),
             unconfirmed: unconfirmed(&reports, cluster.generation),
