@@ -125,6 +125,8 @@ pub enum InjectedBug {
     BootstrapAnyNumber,
     /// The coordinator of a bootstrap does not wait for the commitments of the other nodes.
     BootstrapUncommitted,
+    /// A restarted node forgets its copy of the credentials, and serves before it has caught up.
+    ForgetCredentials,
 
     // The gossip crate's own simulation detects the remaining bugs of `ap`.
     /// A conflict that cannot be decided immediately is never retried.

@@ -4,13 +4,15 @@
 //! a quorum can bring it forward again, whereas `ap` has to check access tokens without a quorum.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_api::injected;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::config::Config;
 use super::directory::CREDENTIALS_COPY;
 use super::security::CredentialFiles;
 use crate::credentials::{ClusterCredentials, CredentialsFile};
@@ -56,13 +58,13 @@ struct Doubts {
 
 impl CredentialCopy {
     /// Reads the copy in a data directory. A node whose copy is unreadable has none.
-    pub async fn open(env: &Env, data: &Path, files: CredentialFiles) -> Arc<Self> {
-        let path = data.join(CREDENTIALS_COPY);
+    pub async fn open(env: &Env, config: &Config, files: CredentialFiles) -> Arc<Self> {
+        let path = config.data.join(CREDENTIALS_COPY);
         let disk = env.disk.clone();
         let file = path.clone();
         let reading =
             env.spawn_blocking(move || decode_copy(&disk.read(&file)?).map_err(io::Error::other));
-        let stored = reading.await.flatten().inspect_err(|error| {
+        let mut stored = reading.await.flatten().inspect_err(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(
                     "cannot read {} ({error}), so this server serves once it reaches a quorum",
@@ -70,6 +72,9 @@ impl CredentialCopy {
                 );
             }
         });
+        if injected!(config.bugs, ForgetCredentials) {
+            stored = Ok(ClusterCredentials::default());
+        }
 
         let copy = Arc::new(Self {
             current: Trusted::new(Credentials::none(env.clock.clone())),

@@ -4,11 +4,13 @@
 //! That may need a quorum, and so may take forever. The node is a full member meanwhile, which
 //! votes, and can be removed or stopped. This stage is therefore one of its background tasks.
 
+use std::future::ready;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::injected;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -49,6 +51,7 @@ impl Opening {
         };
         tokio::select! {
             biased;
+            () = ready(()), if injected!(config.bugs, ForgetCredentials) => {}
             () = view.credentials.catch_up() => {}
             () = explaining => {}
         }

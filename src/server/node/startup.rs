@@ -178,7 +178,7 @@ impl StartingNode {
             .map_err(NodeError::Security)?;
 
         let identity = open_identity(config.clone(), &env, name).await?;
-        let credentials = CredentialCopy::open(&env, &config.data, credential_files).await;
+        let credentials = CredentialCopy::open(&env, &config, credential_files).await;
         check_peer_port(&config, &credentials).map_err(NodeError::Security)?;
 
         let http_error = |error| listen_error("clients", "--http", config.http, error);

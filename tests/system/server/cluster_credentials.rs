@@ -312,7 +312,7 @@ fn neither_a_backup_nor_a_look_at_a_lease_needs_an_admin_and_a_restore_has_the_t
     {
         assert_eq!(read_status(&mut cluster.send(0, &team, call, &body).unwrap()), 201, "{call}");
     }
-    let shown = stdout(&cluster.run_as(&on_call, "lease show held"));
+    let shown = stdout(&cluster.run_as(&on_call, "lease get held"));
     assert!(shown.contains("team/lock") && shown.replace("team/", "").contains("team"), "{shown}");
     assert!(stdout(&cluster.run_as(&on_call, "lease list")).contains("held"));
     for call in

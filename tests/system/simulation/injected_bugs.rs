@@ -141,6 +141,8 @@ bugs! {
     an_unlimited_backlog_is_found: "unlimited-backlog", BulkOutages, "above its memory budget";
     #[ignore = "long: many seeds with outages"]
     a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
+    #[ignore = "long: many seeds with outages"]
+    a_node_that_forgets_its_credentials_is_found: "forget-credentials", Outages, "protocol T16";
     a_node_that_is_sure_too_early_is_found:
         "sure-with-majority", Rules(Mode::Ap, "halves"), "protocol A15";
     #[ignore = "long: many seeds with outages"]
