@@ -22,6 +22,9 @@ pub enum ClientEvent {
     /// `ap`: the server of a lease or stream cannot reach a majority, and the client has found no
     /// better server. The client stays, and reports this once per occurrence.
     NoMajority { server: String },
+    /// The servers reject the access token of a keep-alive, so the lease will be lost unless that
+    /// changes. The client keeps trying, and reports the first such failure after a success.
+    KeepAliveRejected(Error),
     /// A lease was lost, and the client is creating a new one.
     LeaseLost(LeaseLoss),
     /// The new lease could not be created yet. The client keeps trying. It reports the first

@@ -173,7 +173,7 @@ fn describe_event(event: &ClientEvent) -> String {
                     "is or was cut off, or has just started, and the new server reaches a majority"
                 }
                 MoveReason::LeaseUnknown => "does not know the lease",
-                _ => "does not respond",
+                _ => "did not serve a request",
             };
             format!("moved to {to}, because {from} {cause}")
         }
@@ -184,6 +184,9 @@ fn describe_event(event: &ClientEvent) -> String {
         ),
 
         // The client replaces a lost lease.
+        ClientEvent::KeepAliveRejected(error) => {
+            format!("the lease cannot be kept alive: {}", explain_wait(error))
+        }
         ClientEvent::LeaseLost(cause) => format!("{cause}; creating a new lease"),
         ClientEvent::LeaseDelayed(error) => {
             format!("no new lease yet, still trying: {}", explain_wait(error))

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{FailureReason, KEEP_ALIVE_LEN_MAX, KeepAliveReply, Token, TokenDigest};
+use quorate_api::{Code, FailureReason, KEEP_ALIVE_LEN_MAX, KeepAliveReply, Token, TokenDigest};
 use tokio::time::sleep;
 
 use super::bindings::DigestPair;
@@ -57,6 +57,7 @@ impl LeaseRenewer {
     async fn renew_until_lost(&self) -> LeaseLoss {
         let mut next_attempt = self.next_keep_alive();
         let mut harmless_mismatch = None;
+        let mut is_rejected = false;
         loop {
             // Timers stop while the machine is suspended. This sleep never exceeds the keep-alive
             // interval, which bounds how late a loss is noticed.
@@ -71,11 +72,19 @@ impl LeaseRenewer {
 
             next_attempt = match self.renew(&mut harmless_mismatch).await {
                 Ok(()) => {
+                    is_rejected = false;
                     self.repair_now.notify_one();
                     self.next_keep_alive()
                 }
                 Err(error) => {
                     tracing::debug!(lease = %self.id(), %error, "a lease was not kept alive");
+                    if !is_rejected
+                        && let Some(Cause::Rejected { code: Code::Unauthorized, .. }) =
+                            error.cause()
+                    {
+                        is_rejected = true;
+                        self.report(ClientEvent::KeepAliveRejected(error));
+                    }
                     self.client.env().now().plus(self.retry_pause())
                 }
             };
