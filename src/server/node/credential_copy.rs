@@ -33,8 +33,8 @@ const NO_TOKENS: &str = "this server requires access tokens, but its cluster has
 /// The credentials that a node knows, from which it derives [`Credentials`] (protocol T16).
 ///
 /// - The copy never goes back, in memory or on the disk.
-/// - The file exists only if the node has caught up at some time. A new node replays old
-///   generations, which must not count as a copy after a crash.
+/// - The file exists only if the node has caught up at some time, and does not know it to be out of
+///   date. A new node replays old generations, which must not count as a copy after a crash.
 /// - A change is in effect before it is durable, and is confirmed only once it is durable.
 pub struct CredentialCopy {
     pub current: CurrentCredentials,
@@ -123,6 +123,8 @@ impl CredentialCopy {
                 tracing::warn!("this server serves no client, because {BEHIND}");
             }
             self.publish(doubts);
+            // Wake `write_changes`.
+            self.cluster.send_modify(|_| {});
         }
     }
 
@@ -186,26 +188,32 @@ impl CredentialCopy {
         }
     }
 
-    /// Makes the copy durable, unless it is. Only one task may call this at a time.
+    /// Makes the copy durable, or deletes the file if the copy is out of date. Only one task may
+    /// call this at a time.
     pub async fn write(&self) -> io::Result<()> {
         let cluster = self.cluster.borrow().clone();
-        let generation = cluster.generation;
-        if *self.durable.borrow() == Some(generation) {
+        let is_behind = self.lock_doubts().overdue_generation > cluster.generation;
+        let wanted = if is_behind { None } else { Some(cluster.generation) };
+        if *self.durable.borrow() == wanted {
             return Ok(());
         }
 
         let disk = self.env.disk.clone();
         let path = self.path.clone();
         let writing = self.env.spawn_blocking(move || {
-            // A restart must not bring the outdated copy back. Deleting works on a full disk.
-            disk.replace(&path, &encode_copy(&cluster)).inspect_err(|_| {
-                let directory = path.parent().unwrap_or(&path);
-                let _ = disk.remove(&path).and_then(|()| disk.sync_directory(directory));
-            })
+            // A restart must not bring an outdated copy back. Deleting works on a full disk.
+            let directory = path.parent().unwrap_or(&path);
+            let delete = || disk.remove(&path).and_then(|()| disk.sync_directory(directory));
+            if is_behind {
+                return delete();
+            }
+            disk.replace(&path, &encode_copy(&cluster)).or_else(|error| delete().and(Err(error)))
         });
 
         let written = writing.await.flatten();
-        self.durable.send_replace(written.is_ok().then_some(generation));
+        if written.is_ok() || !is_behind {
+            self.durable.send_replace(if written.is_ok() { wanted } else { None });
+        }
         written
     }
 

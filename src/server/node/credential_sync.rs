@@ -19,13 +19,13 @@ use quorate_api::{
     UnixMillis, write,
 };
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::cp_slot::CpSlot;
 use super::credential_copy::CredentialCopy;
 use super::identity_store::IdentityStore;
 use super::security::PEER_ADVICE;
-use crate::cluster::CredentialChangeResult;
+use crate::cluster::{CredentialChangeResult, MembershipChange};
 use crate::credentials::{CredentialChange, CredentialRejection, TokenHash, plan};
 use crate::env::Env;
 use crate::net::identity::Purpose;
@@ -33,7 +33,7 @@ use crate::net::rpc::{self, LateResponse, RpcClients};
 use crate::net::transport::PeerTransport;
 use crate::raft::credentials::CredentialLog;
 use crate::raft::formats::v4;
-use crate::registry::CommandFailure;
+use crate::registry::{CommandFailure, CommandOptions};
 
 /// The time between two comparisons of the generations.
 const COMPARE_PERIOD: Duration = Duration::from_secs(1);
@@ -75,6 +75,9 @@ struct CopyReport {
     started_at: u64,
     #[n(4)]
     last_uses: Vec<(ByteArray<32>, u64)>,
+    /// True if the member leads a cluster without credentials, and has none to give it.
+    #[n(5)]
+    leads_without_initial: bool,
 }
 
 /// The report of each member by its node name, or `None` if it has not responded.
@@ -184,25 +187,52 @@ impl CredentialSync {
     async fn compare(&self) {
         let mut expected = 0;
         loop {
-            let next_at = Instant::now() + COMPARE_PERIOD;
+            // After a pause, the members get as long to respond as after a restart, and whatever
+            // they have is overdue.
+            if self.copy.current.load().was_paused() {
+                let asking = async {
+                    loop {
+                        match self.ask_generation(Instant::now() + COMPARE_PERIOD).await {
+                            Some(generation) => return generation,
+                            None => sleep(CATCH_UP_PAUSE).await,
+                        }
+                    }
+                };
+                expected = timeout(RESTART_TIMEOUT, asking).await.unwrap_or(expected);
+            }
             self.copy.require_generation(expected);
 
+            // A change waits this long for a paused node, and then responds without it.
+            if self.copy.generation() != 0 {
+                let until_ms = self.env.clock.boot_ms() + CONFIRM_TIMEOUT.as_millis() as u64;
+                self.copy.current.load().trusted_until_ms.store(until_ms, Ordering::Relaxed);
+            }
+
+            let next_at = Instant::now() + COMPARE_PERIOD;
             let is_relevant =
                 self.copy.are_required() || self.has_heard_of_change.load(Ordering::Relaxed);
             if is_relevant && self.may_have_credentials() {
-                let inquiry = Inquiry { generation: self.copy.generation(), ..Inquiry::default() };
-                let reports = self.ask_peers(inquiry, next_at).await.into_values().flatten();
-                let mut generations = Vec::from_iter(reports.map(|report| report.generation));
-
-                // More than half of them must agree, so that one faulty peer cannot stop this node.
-                generations.sort_unstable_by(|one, other| other.cmp(one));
-                expected = generations.get(generations.len() / 2).copied().unwrap_or(expected);
+                expected = self.ask_generation(next_at).await.unwrap_or(expected);
             }
-            tokio::time::sleep_until(next_at).await;
+            sleep_until(next_at).await;
         }
     }
 
-    /// Gives a cluster without credentials the initial ones, whenever this node comes to lead it.
+    /// Returns the generation that more than half of the responding peers have, so that one faulty
+    /// peer cannot stop this node. Returns `None` if there are peers, and none responds.
+    async fn ask_generation(&self, deadline: Instant) -> Option<u64> {
+        let inquiry = Inquiry { generation: self.copy.generation(), ..Inquiry::default() };
+        let reports = self.ask_peers(inquiry, deadline).await;
+        if reports.is_empty() {
+            return Some(0);
+        }
+
+        let mut generations = Vec::from_iter(reports.values().flatten().map(|it| it.generation));
+        generations.sort_unstable_by(|one, other| other.cmp(one));
+        generations.get(generations.len() / 2).copied()
+    }
+
+    /// Gives a cluster without credentials the initial ones.
     async fn import_initial(self: &Arc<Self>) {
         let mut last_rejection = None;
         while self.copy.generation() == 0 && !self.copy.initial().tokens.is_empty() {
@@ -215,8 +245,21 @@ impl CredentialSync {
                     tracing::info!("the import of --initial-credentials waits: {rejection}");
                     last_rejection = Some(rejection);
                 }
+                self.replace_leader_without_initial(deadline).await;
             }
             sleep(IMPORT_PAUSE).await;
+        }
+    }
+
+    /// Asks for the leadership if the leader has no initial credentials. Otherwise an election
+    /// would decide whether the cluster requires access tokens.
+    async fn replace_leader_without_initial(&self, deadline: Instant) {
+        let reports = self.ask_peers(Inquiry::default(), deadline).await;
+        if reports.values().flatten().any(|report| report.leads_without_initial)
+            && let Some(registry) = self.cp.get().map(|cp| cp.registry.clone())
+        {
+            let lead = MembershipChange::Lead { node: Some(self.identity.current().node) };
+            let _ = registry.change(lead, &CommandOptions::new(deadline)).await;
         }
     }
 
@@ -236,7 +279,12 @@ impl CredentialSync {
             let current = self.copy.current.load();
             last_uses.extend(current.last_uses().map(|(hash, at)| (hash.0.into(), at.0)));
         }
+        let leads_without_initial = self.copy.generation() == 0
+            && self.copy.initial().tokens.is_empty()
+            && self.cp.get().and_then(|cp| cp.working_leader())
+                == Some(self.identity.current().node);
         CopyReport {
+            leads_without_initial,
             generation: self.copy.generation(),
             durable: *self.copy.durable.borrow(),
             is_peer_port_exposed: self.is_peer_port_exposed,

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -31,6 +32,8 @@ const DIGEST_LEN: usize = 4;
 /// The longest time for which a stream misses a jump of the clock past its token's expiry.
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(10);
 
+const PAUSED: &str = "this server was paused, and is checking its credentials with the others";
+
 /// Credentials that may be replaced while a server runs.
 pub type CurrentCredentials = Arc<Trusted<Credentials>>;
 
@@ -53,6 +56,9 @@ pub struct Credentials {
     /// A hash of the tokens that only the files have. It could confirm a guessed access token, so
     /// it never leaves this type.
     fingerprint: TokenHash,
+    /// The time since the boot, in milliseconds, until which the copy may be used. A running server
+    /// keeps extending it, so a server that was paused first has to ask the others.
+    pub trusted_until_ms: Arc<AtomicU64>,
     clock: Arc<dyn Clock>,
 }
 
@@ -81,6 +87,7 @@ impl Credentials {
             unavailable: None,
             writers: 0,
             fingerprint: fingerprint(&BTreeMap::new()),
+            trusted_until_ms: Arc::new(AtomicU64::new(u64::MAX)),
             clock,
         }
     }
@@ -116,6 +123,7 @@ impl Credentials {
             are_required: cluster.generation != 0 || !files.is_empty(),
             unavailable: None,
             fingerprint: fingerprint(&local),
+            trusted_until_ms: self.trusted_until_ms.clone(),
             clock: self.clock.clone(),
         }
     }
@@ -149,6 +157,9 @@ impl Credentials {
         if !self.are_required {
             return Ok(Principal::anybody());
         }
+        if self.was_paused() {
+            return Err(TokenError::Unavailable(PAUSED));
+        }
         self.find(token().ok_or(TokenError::Unknown)?).cloned()
     }
 
@@ -179,6 +190,10 @@ impl Credentials {
     pub fn last_uses(&self) -> impl Iterator<Item = (TokenHash, UnixMillis)> {
         let now = self.now();
         self.tokens.iter().filter_map(move |(hash, caller)| Some((*hash, caller.last_use(now)?)))
+    }
+
+    pub fn was_paused(&self) -> bool {
+        self.clock.boot_ms() > self.trusted_until_ms.load(Ordering::Relaxed)
     }
 
     fn now(&self) -> UnixMillis {
