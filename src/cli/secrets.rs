@@ -9,16 +9,20 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
+use quorate_api::{CredentialName, LeaseId};
 use quorate_input::{HIDDEN, has_secret, may_be_secret};
+use quorate_server::check_not_token;
 
 use super::environment;
 
-/// Rejects a path or a setting that is a secret. Other arguments, such as messages, are free.
+/// Rejects a path, a setting or an id that is a secret. Others, such as messages, are free.
 pub(super) fn check(command: &Command, matches: &ArgMatches) -> Result<(), String> {
     for argument in command.get_arguments() {
         let id = argument.get_id().as_str();
-        let is_path = argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
-        if !is_path && argument.get_env().is_none() {
+        let kind = argument.get_value_parser().type_id();
+        let is_path = kind == TypeId::of::<PathBuf>();
+        let is_id = kind == TypeId::of::<CredentialName>() || kind == TypeId::of::<LeaseId>();
+        if !is_path && !is_id && argument.get_env().is_none() {
             continue;
         }
         let Ok(Some(values)) = matches.try_get_raw(id) else { continue };
@@ -30,6 +34,11 @@ pub(super) fn check(command: &Command, matches: &ArgMatches) -> Result<(), Strin
             (_, _, Some(flag)) => format!("--{flag}"),
             (_, _, None) => id.to_uppercase(),
         };
+
+        if is_id {
+            check_not_token(&value).map_err(|reason| format!("{name}: {reason}"))?;
+            continue;
+        }
 
         // A directory or an output need not exist yet, so a mere suspicion must not reject it.
         let path = Path::new(&value);

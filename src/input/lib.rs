@@ -71,6 +71,18 @@ pub fn may_be_secret(text: &str) -> bool {
     has_secret(text) || has_password || is_encoded
 }
 
+/// Returns a text without the digits of our access tokens, even of those that are cut short.
+pub fn hide_tokens(text: &str) -> String {
+    let mut parts = text.split("quorate_");
+    let mut hidden = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|character: char| character.is_ascii_hexdigit());
+        let is_token = part.len() - rest.len() >= 32;
+        hidden.extend(if is_token { ["quorate_…", rest] } else { ["quorate_", part] });
+    }
+    hidden
+}
+
 /// The text that an error shows in place of a value that [may be a secret](may_be_secret).
 pub const HIDDEN: &str = "(a value that may be a secret)";
 

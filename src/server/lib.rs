@@ -56,6 +56,7 @@ mod tests;
 
 pub use crate::credentials::{
     CredentialsFile, Rights, TokenHash, check_not_token, create_credential, generate_token,
+    parse_token_id,
 };
 pub use crate::env::Env;
 pub use crate::http::message_body;

@@ -35,6 +35,8 @@ fn verified(token: &str) -> Requester {
         read_exact: Vec::new(),
         write_exact: Vec::new(),
         read_groups: Vec::new(),
+        inspect: false,
+        backup: false,
     };
     let rights = LocalRights::new(credential, &Config::default());
     Requester { rights: Some(rights), ..unverified(token) }

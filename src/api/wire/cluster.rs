@@ -98,6 +98,12 @@ pub struct CredentialBody {
     /// The prefixes of the groups that the client may also read. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub read_groups: Vec<String>,
+    /// True if the client has the permission to see all leases and the usage. Absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inspect: bool,
+    /// True if the client has the permission to take a backup. Absent otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
 }
 
 impl CredentialBody {

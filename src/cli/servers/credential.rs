@@ -14,7 +14,7 @@ use quorate_api::{
 };
 use quorate_client::{Call, Cause, Client, Error};
 use quorate_server::{
-    CredentialsFile, Rights, TokenHash, check_not_token, create_credential, generate_token,
+    CredentialsFile, Rights, TokenHash, create_credential, generate_token, parse_token_id,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -69,6 +69,7 @@ pub(crate) enum CredentialCommand {
         /// The name of the credential
         name: CredentialName,
         /// The id of the access token, from `quorate credential list` [default: all its tokens]
+        #[arg(value_parser = parse_token_id)]
         id: Option<String>,
         #[command(flatten)]
         connect: Connect,
@@ -154,41 +155,39 @@ fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
 pub(crate) fn run(command: CredentialCommand) -> anyhow::Result<Exit> {
     match command {
         CredentialCommand::Create { name, permissions, ttl, connect } => {
-            send(&connect, &[name.as_str()], async |client| {
+            send(&connect, async |client| {
                 create(&client, &name, permissions.into(), ttl, connect.format()).await
             })
         }
-        CredentialCommand::List { connect } => send(&connect, &[], async |client| {
+        CredentialCommand::List { connect } => send(&connect, async |client| {
             print_list(&client.call(Call::list_credentials()).await?, connect.format());
             Ok(Exit::Yes)
         }),
         CredentialCommand::Update { name, permissions, connect } => {
-            send(&connect, &[name.as_str()], async |client| {
+            send(&connect, async |client| {
                 let permissions = permissions.into();
                 let change = client.call(Call::update_credential(&name, &permissions)).await?;
                 let text = format!("{name} now has: {}", describe(&permissions));
                 Ok(print_change(&change, &text, connect.format()))
             })
         }
-        CredentialCommand::Revoke { name, id, connect } => {
-            send(&connect, &[name.as_str(), id.as_deref().unwrap_or("")], async |client| {
-                let change = client.call(Call::revoke_credential(&name, id.as_deref())).await?;
-                let tokens = plural(change.tokens.len() as u64, "access token");
-                let text = match &id {
-                    Some(id) => format!("the access token {id} of {name} is revoked"),
-                    None => format!("{name} is revoked, with {tokens}"),
-                };
-                Ok(print_change(&change, &text, connect.format()))
-            })
-        }
+        CredentialCommand::Revoke { name, id, connect } => send(&connect, async |client| {
+            let change = client.call(Call::revoke_credential(&name, id.as_deref())).await?;
+            let tokens = plural(change.tokens.len() as u64, "access token");
+            let text = match &id {
+                Some(id) => format!("the access token {id} of {name} is revoked"),
+                None => format!("{name} is revoked, with {tokens}"),
+            };
+            Ok(print_change(&change, &text, connect.format()))
+        }),
         CredentialCommand::Import { file, connect } => {
             let invalid = |error| UsageError(format!("{}: {error}", file.display()));
             match connect::read(&file)
                 .and_then(|text| CredentialsFile::parse(&text).map_err(invalid))
             {
-                Ok(parsed) => send(&connect, &[], async |client| {
-                    import(&client, parsed, connect.format()).await
-                }),
+                Ok(parsed) => {
+                    send(&connect, async |client| import(&client, parsed, connect.format()).await)
+                }
                 Err(error) => Ok(error.report()),
             }
         }
@@ -198,16 +197,12 @@ pub(crate) fn run(command: CredentialCommand) -> anyhow::Result<Exit> {
     }
 }
 
-/// Connects to the cluster, runs a request, and reports its failure. `names` will be quoted in
-/// logs and messages.
+/// Connects to the cluster, runs a request, and reports its failure.
 fn send(
     connect: &Connect,
-    names: &[&str],
     request: impl AsyncFnOnce(Client) -> Result<Exit, Error>,
 ) -> anyhow::Result<Exit> {
-    let checked = names.iter().try_for_each(|name| check_not_token(name));
-    let client = checked.map_err(UsageError::from).and_then(|()| connect.client());
-    connect::run(client.map(|client| async move {
+    connect::run(connect.client().map(|client| async move {
         Ok(request(client).await.unwrap_or_else(|error| {
             let exit = report_failure(&error, connect.format());
             if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) {

@@ -121,10 +121,18 @@ pub fn generate_token() -> String {
     format!("{TOKEN_PREFIX}{}", HEXLOWER.encode(&random))
 }
 
-/// Rejects an access token that was given in place of a name or an id, which logs would quote.
+/// Rejects an access token that was given in place of a name, an id or a prefix.
 pub fn check_not_token(text: &str) -> Result<(), &'static str> {
-    if text.strip_prefix(TOKEN_PREFIX).is_some_and(|digits| digits.len() >= 2 * TOKEN_LEN) {
-        return Err("this is an access token: give a name or an id from `quorate credential list`");
+    if quorate_input::has_secret(text) {
+        return Err("this is an access token, which is not shown: give a name or an id instead");
     }
     Ok(())
+}
+
+/// Parses the id of an access token. The error never quotes the text, which may be the token.
+pub fn parse_token_id(text: &str) -> Result<String, &'static str> {
+    if text.len() != 2 * TOKEN_ID_LEN || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err("the id of an access token has 12 digits: see `quorate credential list`");
+    }
+    Ok(text.to_ascii_lowercase())
 }

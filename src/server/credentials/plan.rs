@@ -2,7 +2,7 @@
 //! request at a time.
 //!
 //! A plan tries the request on a copy, and then checks the result: an admin must remain, and the
-//! limits must hold. A revocation never makes anything grow, so no limit can block it.
+//! limits must hold. No limit can block a revocation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::{ClusterCredentials, CredentialEdit, CredentialsFile, IssuedToken, Ri
 
 /// Maximum number of valid access tokens, and of credentials.
 const TOKENS_MAX: usize = 10_000;
-/// Maximum number of valid and revoked access tokens together.
+/// Maximum number of revoked access tokens and of those without an expiry, together.
 const HASHES_MAX: usize = 60_000;
 /// Maximum size of the prefixes and names in all permissions.
 const PERMISSIONS_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -116,6 +116,11 @@ impl CredentialPlan {
 
     fn add(&mut self, token: NewToken) -> Result<(), CredentialRejection> {
         let NewToken { name, permissions, hash, ttl_ms } = token;
+        // No client can present this token, so it must not count as an admin's.
+        if hash == TokenHash::of(b"") {
+            let reason = format!("the sha256 of {name} is that of an empty text: hash the token");
+            return Err(CredentialRejection::Conflict(reason));
+        }
         if self.next.knows(&hash) {
             self.report(&name, hash);
             return Ok(());
@@ -124,8 +129,8 @@ impl CredentialPlan {
         match (self.next.rights.get(&name), permissions) {
             (Some(known), Some(wanted)) if known.permissions() != wanted => {
                 return Err(CredentialRejection::Conflict(format!(
-                    "{name} exists with other permissions: leave the permissions out to add an \
-                     access token, or change them with `quorate credential update`"
+                    "{name} exists with other permissions: give the same ones or none, or first \
+                     change them with `quorate credential update`"
                 )));
             }
             (Some(_), _) => {}
@@ -151,12 +156,16 @@ impl CredentialPlan {
 
         let mut tokens = self.next.tokens.clone();
         tokens.retain(|hash, token| {
-            token.name == name && id.as_ref().is_none_or(|id| hash.id().eq_ignore_ascii_case(id))
+            token.name == name && id.as_ref().is_none_or(|id| hash.id() == *id)
         });
         for (&hash, token) in &tokens {
-            self.edit(match token.expires_at {
-                Some(_) => CredentialEdit::Discard(hash),
-                None => CredentialEdit::Revoke(hash),
+            // A program may revoke short-lived tokens forever, and must not use up the limit.
+            let is_remembered =
+                token.expires_at.is_none() || self.next.revoked.len() < HASHES_MAX / 2;
+            self.edit(if is_remembered {
+                CredentialEdit::Revoke(hash)
+            } else {
+                CredentialEdit::Discard(hash)
             });
             self.report(&name, hash);
         }
@@ -167,7 +176,7 @@ impl CredentialPlan {
             // An operator repeats a revocation to see whether all servers have confirmed it.
             Some(id) => {
                 let mut revoked = self.next.revoked.iter().copied();
-                let hash = revoked.find(|hash| hash.id().eq_ignore_ascii_case(&id));
+                let hash = revoked.find(|hash| hash.id() == id);
                 let unknown = CredentialRejection::Unknown(format!("access token {id} of {name}"));
                 self.report(&name, hash.ok_or(unknown)?);
             }
@@ -207,8 +216,8 @@ fn check(next: &ClusterCredentials) -> Result<(), String> {
     let permanent = next.tokens.values().filter(|token| token.expires_at.is_none()).count();
     if permanent + next.revoked.len() > HASHES_MAX {
         return Err(format!(
-            "a cluster can issue {HASHES_MAX} access tokens without an expiry, and this one has \
-             done so: give new tokens an expiry"
+            "this cluster remembers {HASHES_MAX} access tokens, valid or revoked, which is the \
+             limit: give new tokens an expiry"
         ));
     }
 
@@ -276,6 +285,7 @@ mod tests {
         }
 
         let mut state = with_admin();
+        assert!(run(&mut state, add("admin", "", None), 0).unwrap_err().contains("empty text"));
         run(&mut state, add("admin", "short", Some(1_000)), 0).unwrap();
         let demote = CredentialChange::Update(Rights::none("admin".parse().unwrap()));
         for change in [revoke("admin", None), revoke("admin", Some("a")), demote] {
@@ -320,8 +330,17 @@ mod tests {
         assert!(run(&mut state, add("ci", "x", None), 999).unwrap_err().contains("at most 10000"));
 
         run(&mut state, revoke("ci", Some("1")), 999).unwrap();
+        assert!(run(&mut state, add("ci", "1", None), 999).unwrap()[0].revoked);
         run(&mut state, add("ci", "x", None), 1_000).unwrap();
-        assert_eq!((state.tokens.len(), state.revoked.len()), (2, 0));
+        assert_eq!((state.tokens.len(), state.revoked.len()), (2, 1));
+
+        // Short-lived tokens take at most half of the places for revoked ones.
+        for round in 0..4 {
+            let many = (2..TOKENS_MAX).map(|n| token("job", &format!("{round} {n}"), Some(1)));
+            run(&mut state, CredentialChange::Add(many.collect()), 0).unwrap();
+            run(&mut state, revoke("job", None), 0).unwrap();
+        }
+        assert_eq!(state.revoked.len(), HASHES_MAX / 2);
     }
 
     #[test]

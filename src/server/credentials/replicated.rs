@@ -43,8 +43,8 @@ pub enum CredentialEdit {
     Issue(TokenHash, IssuedToken),
     /// Deletes an access token, and remembers its hash.
     Revoke(TokenHash),
-    /// Deletes an access token that has an expiry. No file has such a token, so its hash is
-    /// dropped, and a program can create short-lived tokens forever.
+    /// Deletes an access token with an expiry, and forgets its hash, so that a program can create
+    /// short-lived tokens forever.
     Discard(TokenHash),
 }
 

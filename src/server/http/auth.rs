@@ -70,9 +70,10 @@ impl AuthError {
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let (challenge, detail) = match self {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
-            Self::Invalid => {
-                ("Bearer error=\"invalid_token\"", "this server does not know that access token")
-            }
+            Self::Invalid => (
+                "Bearer error=\"invalid_token\"",
+                "that access token is unknown here, or was revoked",
+            ),
             Self::Expired => (
                 "Bearer error=\"invalid_token\"",
                 "that access token has expired; `quorate credential create` makes a new one",

@@ -2,9 +2,10 @@
 //! credentials has to be sent to the leader (protocol T16).
 
 use quorate_api::{
-    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, CredentialName, FailureOutcome,
-    ID_LEN_MAX, NewTokenBody, Permissions,
+    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, FailureOutcome, NewTokenBody,
+    Permissions,
 };
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::leases::CREDENTIAL;
@@ -14,13 +15,13 @@ use super::request_error::RequestError;
 use super::response::{Retry, node_failure_response, ok_json};
 use super::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::credentials::{
-    CredentialChange, CredentialRejection, NewToken, Rights, TokenHash, check_not_token,
-    generate_token,
+    CredentialChange, CredentialRejection, NewToken, Rights, TokenHash, generate_token,
+    parse_token_id,
 };
 use crate::registry::CommandFailure;
 
 const TOKEN_ID: Param =
-    Param::path("id", Kind::Ident { len_max: ID_LEN_MAX }, "The id of the access token.");
+    Param::path("id", Kind::Text, "The id of the access token: 12 hexadecimal digits.");
 
 /// Maximum number of access tokens in one request.
 const TOKENS_LEN_MAX: usize = 1_000;
@@ -95,7 +96,7 @@ async fn list(request: HttpRequest) -> HandlerResult {
 
 async fn add(request: HttpRequest) -> HandlerResult {
     let deadline = deadline_of_admin(&request)?;
-    let AddTokensBody { tokens } = parse_json(&request.read_body(deadline).await?)?;
+    let AddTokensBody { tokens } = read_body(&request, deadline).await?;
     if !(1..=TOKENS_LEN_MAX).contains(&tokens.len()) {
         return Err(RequestError::wrong_shape("tokens must have 1 to 1,000 items"));
     }
@@ -103,7 +104,6 @@ async fn add(request: HttpRequest) -> HandlerResult {
     let mut secrets = Vec::new();
     let mut new_tokens = Vec::new();
     for NewTokenBody { name, permissions, sha256, ttl_ms } in tokens {
-        check_not_token(name.as_str()).map_err(RequestError::wrong_shape)?;
         if ttl_ms == Some(0) {
             return Err(RequestError::wrong_shape(
                 "ttl_ms must be positive; omit it for no expiry",
@@ -126,22 +126,23 @@ async fn add(request: HttpRequest) -> HandlerResult {
 
 async fn update(request: HttpRequest) -> HandlerResult {
     let deadline = deadline_of_admin(&request)?;
-    let name = name_in_path(&request, &CREDENTIAL)?;
-    let permissions = parse_json(&request.read_body(deadline).await?)?;
+    let name = request.path_param(&CREDENTIAL)?;
+    let permissions = read_body(&request, deadline).await?;
     apply(&request, CredentialChange::Update(Rights::new(name, permissions)), vec![], deadline)
         .await
 }
 
 async fn revoke_credential(request: HttpRequest) -> HandlerResult {
     let deadline = deadline_of_admin(&request)?;
-    let name = name_in_path(&request, &CREDENTIAL)?;
+    let name = request.path_param(&CREDENTIAL)?;
     apply(&request, CredentialChange::Revoke { name, id: None }, vec![], deadline).await
 }
 
 async fn revoke_token(request: HttpRequest) -> HandlerResult {
     let deadline = deadline_of_admin(&request)?;
-    let name = name_in_path(&request, &CREDENTIAL)?;
-    let id = Some(name_in_path(&request, &TOKEN_ID)?.into());
+    let name = request.path_param(&CREDENTIAL)?;
+    let id = parse_token_id(request.raw_path_param(&TOKEN_ID).unwrap_or_default());
+    let id = Some(id.map_err(RequestError::malformed)?);
     apply(&request, CredentialChange::Revoke { name, id }, vec![], deadline).await
 }
 
@@ -153,10 +154,16 @@ fn deadline_of_admin(request: &HttpRequest) -> Result<Instant, RequestError> {
     Ok(deadline)
 }
 
-fn name_in_path(request: &HttpRequest, param: &Param) -> Result<CredentialName, RequestError> {
-    let name: CredentialName = request.path_param(param)?;
-    check_not_token(name.as_str()).map_err(RequestError::malformed)?;
-    Ok(name)
+/// Reads a body, none of whose fields takes an access token. A misplaced one would be stored.
+async fn read_body<T: DeserializeOwned>(
+    request: &HttpRequest,
+    deadline: Instant,
+) -> Result<T, RequestError> {
+    let body = request.read_body(deadline).await?;
+    if quorate_input::has_secret(&String::from_utf8_lossy(&body)) {
+        return Err(RequestError::wrong_shape("the body has an access token or a key: remove it"));
+    }
+    parse_json(&body)
 }
 
 /// Applies a change. `secrets` has the access tokens that this server has created for it.

@@ -67,8 +67,10 @@ impl RequestError {
 
         // Nothing was applied, so the code alone decides whether a retry makes sense.
         let is_idempotent = false;
+        // A detail may quote the request, in which an access token may have been misplaced.
+        let detail = quorate_input::hide_tokens(&self.detail);
         let mut response = problem_response(&Problem {
-            detail: Some(&self.detail),
+            detail: Some(&detail),
             retryable: self.code.retryable(FailureOutcome::NotApplied, is_idempotent),
             ..Problem::of(self.code, outcome)
         });

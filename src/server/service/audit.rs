@@ -168,7 +168,8 @@ impl Drop for AuditedRequest<'_> {
         // The target is logged in quotes, so that a name cannot forge a log line. The field is
         // called `on`, because JSON logs already have a field `target`.
         let call = self.call;
-        let on = self.target.as_str();
+        let target = quorate_input::hide_tokens(&self.target);
+        let on = target.as_str();
         let result = self.result.as_str();
 
         if self.is_notable {

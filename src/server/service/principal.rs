@@ -241,8 +241,20 @@ impl Principal {
         let read_exact = self.readable_exact().map(str::to_owned).collect();
         let write_exact = self.writable_exact().map(str::to_owned).collect();
         let read_groups = self.readable_group_prefixes().map(str::to_owned).collect();
+        let inspect = self.rights().is_some_and(|rights| rights.inspect);
+        let backup = self.rights().is_some_and(|rights| rights.backup);
 
-        Ok(CredentialBody { name, admin, read, write, read_exact, write_exact, read_groups })
+        Ok(CredentialBody {
+            name,
+            admin,
+            read,
+            write,
+            read_exact,
+            write_exact,
+            read_groups,
+            inspect,
+            backup,
+        })
     }
 
     /// Returns whether the client may read the name and the group with this key, and their

@@ -63,7 +63,7 @@ impl Secured {
     }
 
     fn run_as(&self, token: &str, args: &str) -> Output {
-        let file = self.nodes.dir.path().join("token");
+        let file = self.nodes.dir.path().join(id(token));
         fs::write(&file, token).unwrap();
         let endpoints = self.nodes.ports.iter().map(|(http, _)| format!("127.0.0.1:{http}"));
         let mut command = Command::new(quorate_path());
@@ -123,6 +123,13 @@ impl Secured {
         });
     }
 
+    /// Checks that a server waits for longer than a restart with a copy does.
+    fn expect_waiting(&self, at: usize, token: &str) {
+        until("the server responds", || self.status(at, token, AP) == 503);
+        std::thread::sleep(Duration::from_secs(4));
+        assert_eq!(self.status(at, token, AP), 503);
+    }
+
     /// Makes the first server the leader, so that a test can disturb the others.
     fn lead_from_first(&self) {
         stdout(&self.run("cluster transfer node-1"));
@@ -176,6 +183,8 @@ fn an_access_token_works_everywhere_when_it_is_created_and_nowhere_when_it_is_re
         ("credential revoke nobody", 1, "has no credential nobody"),
         ("credential create team --admin", 1, "other permissions"),
         (&format!("credential revoke {new}"), 64, "this is an access token"),
+        (&format!("credential revoke team {new}"), 64, "has 12 digits"),
+        (&format!("lease revoke-all {new}"), 64, "this is an access token"),
     ] {
         let output = cluster.run(args);
         assert!(
@@ -185,6 +194,17 @@ fn an_access_token_works_everywhere_when_it_is_created_and_nowhere_when_it_is_re
         assert_eq!(output.status.code(), Some(code), "{output:?}");
     }
     assert!(stderr(&cluster.run_as(&new, "credential list")).contains("may not list credentials"));
+
+    assert!(
+        stderr(&cluster.run(&format!("credential create a --read {new}"))).contains("remove it")
+    );
+    for call in
+        [format!("DELETE /v1/credentials/{new}/leases"), format!("DELETE /v1/names/a?token={new}")]
+    {
+        let mut response = String::new();
+        cluster.send(0, &cluster.admin, &call, "").unwrap().read_to_string(&mut response).unwrap();
+        assert!(!response.contains(&new[8..48]), "{response}");
+    }
 
     let logs = String::from_iter((0..3).map(|at| cluster.nodes.log(at)));
     for call in ["add access token", "revoke access token", "update credential"] {
@@ -225,9 +245,7 @@ fn a_revoked_access_token_is_rejected_after_downtime_on_a_new_server_and_despite
     cluster.nodes.kill(2);
     fs::write(cluster.nodes.data(2).join("credentials.copy"), "").unwrap();
     cluster.nodes.restart(2);
-    until("the server waits", || cluster.status(2, "", AP) == 503);
-    std::thread::sleep(Duration::from_secs(4));
-    assert_eq!(cluster.status(2, "", AP), 503);
+    cluster.expect_waiting(2, "");
     (0..2).for_each(|at| cluster.nodes.restart(at));
     cluster.expect_safe_start(2, &valid, &leaked);
 }
@@ -255,6 +273,13 @@ fn a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation() {
     until("the server has noticed", || cluster.status(2, &leaked, AP) == 503);
     assert_eq!(cluster.status(2, "", "GET /readyz?mode=ap"), 503);
 
+    // The outdated copy does not come back with a restart.
+    until("the copy is deleted", || !cluster.nodes.data(2).join("credentials.copy").exists());
+    cluster.nodes.kill_all();
+    cluster.nodes.restart(2);
+    cluster.expect_waiting(2, &leaked);
+
+    (0..2).for_each(|at| cluster.nodes.restart(at));
     disk.empty().unwrap();
     cluster.expect_safe_start(2, &cluster.admin, &leaked);
     cluster.nodes.kill_all();
@@ -349,4 +374,56 @@ fn a_cluster_takes_ten_thousand_access_tokens_and_no_more() {
     assert!(stderr(&cluster.run("credential create more")).contains("at most 10000"));
     stdout(&cluster.run("credential revoke team-1"));
     cluster.create("more");
+}
+
+#[test]
+fn a_server_that_resumes_does_not_accept_a_token_that_was_revoked_during_its_pause() {
+    let cluster = Secured::with_initial_admin(unstarted(3));
+    let leaked = cluster.create("team --write team/");
+    cluster.lead_from_first();
+    let signal = |name: &str| {
+        let sent = Command::new("kill").args([name, &cluster.nodes.pid(2).to_string()]).status();
+        assert!(sent.unwrap().success());
+    };
+
+    // The server begins to watch for pauses at its next comparison.
+    std::thread::sleep(Duration::from_millis(1_500));
+    signal("-STOP");
+    assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
+    let waiting = [(); 20].map(|()| cluster.send(2, &leaked, AP, "").unwrap());
+    signal("-CONT");
+
+    for mut socket in waiting {
+        assert!([401, 503].contains(&read_status(&mut socket)));
+    }
+    cluster.expect_safe_start(2, &cluster.admin, &leaked);
+}
+
+#[test]
+fn the_initial_credentials_of_one_follower_protect_all_servers() {
+    let mut cluster = Secured { nodes: Nodes::start(3, &[]), admin: "none".to_owned() };
+    cluster.lead_from_first();
+
+    let (admin, line) = line("admin", true);
+    let file = cluster.nodes.dir.path().join("credentials");
+    fs::write(&file, line).unwrap();
+    cluster.nodes.kill(2);
+    cluster.nodes.extra.push(format!("--initial-credentials={}", file.display()));
+    cluster.nodes.restart(2);
+
+    until("all servers are closed", || cluster.statuses("none", AP) == [401; 3]);
+    assert_eq!(cluster.statuses(&admin, AP), [200; 3]);
+}
+
+#[test]
+fn a_lock_holder_says_that_its_access_token_was_revoked() {
+    let cluster = Secured::with_initial_admin(unstarted(1));
+    let team = cluster.create("team --write team/");
+    let holder = std::thread::scope(|scope| {
+        let holding = scope.spawn(|| cluster.run_as(&team, "lock team/job --ttl 3s -- sleep 60"));
+        until("the lock is held", || cluster.status(0, &team, "GET /v1/names/team%2Fjob") == 200);
+        stdout(&cluster.run("credential revoke team"));
+        holding.join().unwrap()
+    });
+    assert!(stderr(&holder).contains("was revoked"), "{holder:?}");
 }

@@ -261,9 +261,9 @@ struct SampleRequest {
     url: String,
 }
 
-/// Returns a URL for a path template, in which every parameter but the mode has the value 1.
+/// Returns a URL for a path template, in which most parameters have the value 1.
 fn sample_url(path: &str, mode: &str) -> String {
-    let mut url = path.replace("{mode}", mode);
+    let mut url = path.replace("{mode}", mode).replace("tokens/{id}", "tokens/0123456789ab");
     for parameter in ["{id}", "{name}", "{group}", "{member}", "{owner}", "{credential}"] {
         url = url.replace(parameter, "1");
     }

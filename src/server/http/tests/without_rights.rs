@@ -67,6 +67,7 @@ fn expected_access(method: &str, path: &str) -> RouteAccess {
 async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, prefix: &str) -> u16 {
     // Every path parameter gets the value 1, except that the conflict has to exist.
     let uri = path.replace("/v1/{mode}", prefix).replace("conflicts/{id}", "conflicts/c1");
+    let uri = uri.replace("tokens/{id}", "tokens/0123456789ab");
     let uri = uri
         .split('/')
         .map(|part| if part.starts_with('{') { "1" } else { part })

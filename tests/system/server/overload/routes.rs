@@ -113,7 +113,11 @@ fn all_requests(port: u16) -> Vec<RouteRequest> {
 
 /// Returns the path of a route, with the parameters that make it expensive.
 fn fill_in(template: &str, mode: &str) -> String {
-    let id = if template.contains("/nodes/") { "1" } else { "greedy" };
+    let id = match template {
+        _ if template.contains("/nodes/") => "1",
+        _ if template.contains("/tokens/") => "0123456789ab",
+        _ => "greedy",
+    };
     let segments = template.split('/').map(|segment| match segment {
         "{mode}" => mode,
         "{group}" => "group-0",
