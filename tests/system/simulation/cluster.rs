@@ -39,6 +39,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     /// A client of the initial nodes. It runs on the test's machine, which is never partitioned.
     pub client: Client,
+    pub test: Process,
     configure: Configure,
     /// The number of initial nodes, which are also the seed nodes.
     initial_members: NodeId,
@@ -150,6 +151,7 @@ impl Cluster {
             simulation: simulation.clone(),
             nodes,
             client,
+            test: test.clone(),
             configure: Arc::new(configure),
             initial_members,
             monitor,

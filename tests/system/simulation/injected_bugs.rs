@@ -13,9 +13,10 @@ use quorate_server::ConflictPolicy;
 use tokio::time::sleep;
 
 use self::Trial::{
-    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Rules, Script,
+    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Revoking, Rules, Script,
 };
 use crate::clients::applications::{ApplicationSettings, RunningApplications};
+use crate::clients::revocations::Revocations;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::Failover;
 use crate::faults::Disruption;
@@ -51,6 +52,8 @@ enum Trial {
     Outages,
     /// The same, but always with a bulk writer, and with disks that are too large to limit it.
     BulkOutages,
+    /// Only the outage phase, with an admin who revokes access tokens.
+    Revoking,
     /// The random starts and replacements of [`crate::lifecycle`].
     Lifecycle,
     Script(ScriptName),
@@ -142,7 +145,7 @@ bugs! {
     #[ignore = "long: many seeds with outages"]
     a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
     #[ignore = "long: many seeds with outages"]
-    a_node_that_forgets_its_credentials_is_found: "forget-credentials", Outages, "protocol T16";
+    a_node_that_forgets_its_credentials_is_found: "forget-credentials", Revoking, "protocol T16";
     a_node_that_is_sure_too_early_is_found:
         "sure-with-majority", Rules(Mode::Ap, "halves"), "protocol A15";
     #[ignore = "long: many seeds with outages"]
@@ -153,7 +156,7 @@ bugs! {
 fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
     let began = Instant::now();
     let seeds = match trial {
-        Outages | BulkOutages => SEEDS_MAX_FOR_OUTAGES,
+        Outages | BulkOutages | Revoking => SEEDS_MAX_FOR_OUTAGES,
         Lifecycle => SEEDS_MAX_FOR_LIFECYCLES,
         _ => SEEDS_MAX,
     };
@@ -244,6 +247,15 @@ impl Trial {
                     let start = |mode| RunningApplications::start(cluster, &servers, steady(mode));
                     let _applications = Mode::ALL.map(start);
                     sleep(3 * SHORT_TTL).await;
+                    outages.check(cluster, scenario.settings.memory).await
+                })
+            }
+            Revoking => {
+                let Some(outages) = drawn.outages else { return Vec::new() };
+                scenario.plan = drawn.plan;
+                scenario.settings = Settings { bugs, has_credentials: true, ..drawn.settings };
+                play(&scenario, async |cluster| {
+                    let _revocations = Revocations::start(cluster);
                     outages.check(cluster, scenario.settings.memory).await
                 })
             }

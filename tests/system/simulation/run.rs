@@ -150,7 +150,7 @@ async fn run_all_phases(
         workloads.extend(start_workload(scenario.mode));
         let _greedy = GreedyClient::start(&cluster, test, &servers, &scenario.settings);
         let has_credentials = scenario.settings.has_credentials;
-        let _revocations = has_credentials.then(|| Revocations::start(&cluster, test));
+        let _revocations = has_credentials.then(|| Revocations::start(&cluster));
         outages.check(&cluster, scenario.settings.memory).await?;
     }
 

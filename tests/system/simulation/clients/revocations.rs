@@ -14,7 +14,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::credentials::{ADMIN, access_token, authorization};
-use crate::machines::Process;
 use crate::scenarios::nodes::send_request;
 
 const PERIOD: Duration = Duration::from_millis(500);
@@ -30,14 +29,13 @@ pub struct Revocations {
 
 struct Admin {
     cluster: Arc<Cluster>,
-    test: Process,
     /// The latest revoked credential that each server has confirmed, and must never accept again.
     revoked: Vec<(NodeId, String)>,
 }
 
 impl Revocations {
-    pub fn start(cluster: &Arc<Cluster>, test: &Process) -> Self {
-        let admin = Admin { cluster: cluster.clone(), test: test.clone(), revoked: Vec::new() };
+    pub fn start(cluster: &Arc<Cluster>) -> Self {
+        let admin = Admin { cluster: cluster.clone(), revoked: Vec::new() };
         let mut task = JoinSet::new();
         task.spawn(admin.run());
         Self { _task: task }
@@ -76,13 +74,13 @@ impl Admin {
 
         let line = format!("{line}?timeout_ms=5000");
         let header = authorization(ADMIN);
-        let sending = send_request(&self.test, &leader.machine, &line, &header, body);
+        let sending = send_request(&self.cluster.test, &leader.machine, &line, &header, body);
         let response = timeout(CHANGE_TIMEOUT, sending).await.ok().flatten();
         let Some(body) = response.filter(|it| it.status == 200).map(|it| it.json()) else {
             return BTreeSet::new();
         };
 
-        self.test.machine().note(&format!("CHANGED THE CREDENTIALS by {line}: {body}"));
+        self.cluster.test.machine().note(&format!("CHANGED THE CREDENTIALS by {line}: {body}"));
         let unconfirmed = body["unconfirmed"].as_array().unwrap();
         let confirmed =
             members.into_iter().filter(|(_, it)| !unconfirmed.contains(&json!(it.name)));
@@ -94,7 +92,8 @@ impl Admin {
         let expect_other_than = async |wrong: u16, (server, name): &(NodeId, String)| {
             let header = authorization(name);
             let machine = &self.cluster.nodes[server].machine;
-            let sending = send_request(&self.test, machine, "GET /v1/credential", &header, "");
+            let sending =
+                send_request(&self.cluster.test, machine, "GET /v1/credential", &header, "");
             let status = timeout(PROBE_TIMEOUT, sending).await.ok().flatten().map(|it| it.status);
             assert_ne!(status, Some(wrong), "server {server} is wrong about {name} (protocol T16)");
         };
