@@ -1,6 +1,7 @@
 """Every address of a host name is a server."""
 
 import json
+import os
 import socket
 import threading
 import time
@@ -62,13 +63,15 @@ class AddressesTest(unittest.TestCase):
     def test_a_blackholed_address_family_does_not_use_up_the_timeout(self):
         dropped = [(socket.AF_INET6, 0, 0, "", (f"2001:db8::{at}", 1, 0, 0)) for at in range(9)]
         found = [*dropped, (socket.AF_INET, 0, 0, "", serves(self, GOOD))]
-        connect = socket.socket.connect
+        connect, blackhole = socket.socket.connect, drops_packets(self)
 
         def connect_to_ipv4(sock, place):
             if sock.family == socket.AF_INET:
                 return connect(sock, place)
-            time.sleep(sock.gettimeout())
-            raise socket.timeout
+            with socket.socket() as substitute:
+                substitute.setblocking(False)
+                os.dup2(substitute.fileno(), sock.fileno())
+                connect(substitute, blackhole)
 
         with mock.patch("socket.getaddrinfo", lambda *_, **__: found):
             with mock.patch("socket.socket.connect", connect_to_ipv4):

@@ -43,8 +43,12 @@ class FailoverTest(unittest.TestCase):
             client = self.client(lambda connection: next(handlers)(connection), busy, timeout=30)
             # The clients of earlier tests may still be repeating their releases in other threads.
             sleeps = defaultdict(list)
-            with mock.patch("quorate.transport.transport.time", wraps=time) as clock:
-                clock.sleep = lambda seconds: sleeps[threading.get_ident()].append(seconds)
+
+            def sleep(seconds):
+                sleeps[threading.get_ident()].append(seconds)
+                yield from ()
+
+            with mock.patch("quorate.transport.transport.sleep", sleep):
                 client.call(Request("POST", path), dict)
             failover, backoff = sleeps[threading.get_ident()]
             self.assertEqual(failover, 0)

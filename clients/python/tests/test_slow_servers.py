@@ -93,8 +93,3 @@ class SlowServersTest(WaitingTest):
             client.call(JOIN, dict)
         first, second = client.endpoints.known()
         self.assertLess(second.rank, first.rank)
-
-    def test_a_read_from_the_only_server_needs_no_thread(self) -> None:
-        with mock.patch("quorate.transport.hedge.background") as background:
-            self.client(GOOD).whereis("x")
-        background.start.assert_not_called()

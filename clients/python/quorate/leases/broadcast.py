@@ -24,6 +24,7 @@ from typing import Any, Callable, TypeVar
 from ..entries import Entry, Token
 from ..errors import Error
 from ..runtime import background
+from ..runtime.steps import run
 from ..transport.backoff import backoff
 from ..transport.endpoint import Endpoint
 from ..transport.fence import Fence
@@ -112,7 +113,7 @@ class Broadcast:
         tries: Counter[Endpoint] = Counter()
         while True:
             # Called only to wait for DNS if a host has not been resolved yet.
-            endpoints.pick(tries, self._deadline)
+            run(endpoints.pick(tries, self._deadline))
             results, errors = self._round(job)
             if results:
                 return results

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from ..encoding import segment
 from ..errors import Refused
+from ..runtime.steps import run
 from ..transport.fence import Fence
 from ..transport.request import Request
 from ..transport.response import Health, Reply
@@ -52,7 +53,7 @@ def find_better_server(
     """Returns true if the client has failed over to a better server than the reply's sender."""
     if reply.health is Health.SURE:
         return False
-    return client.endpoints.find_better(reply.health, timeout, wait_max)
+    return run(client.endpoints.find_better(reply.health, timeout, wait_max))
 
 
 class Conflict(NamedTuple):

@@ -19,6 +19,7 @@ import time
 from typing import NamedTuple
 
 from ..encoding import segment
+from ..runtime.steps import run
 from ..transport.connection import TransportError
 from ..transport.endpoint import Endpoint
 from ..transport.request import Request
@@ -144,6 +145,6 @@ def _send(client: Transport, server: Endpoint, method: str, path: str, deadline:
     """Returns the response, or the status 0 if there is none."""
     try:
         target = client.path(path, deadline - time.monotonic())
-        return server.send(Request(method, path), target, deadline, deadline)
+        return run(server.send(Request(method, path), target, deadline, deadline))
     except TransportError:
         return Response(0, {}, b"")

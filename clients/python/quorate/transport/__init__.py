@@ -1,11 +1,14 @@
 """Sends requests to a cluster, and fails over between its servers.
 
+Whatever has to wait is written as `runtime.steps`, so a request needs no thread.
+
 One request to one server:
 
 - `fence`: the epoch of a lease, which makes abandoned attempts harmless.
 - `request`: a request as a value, which says whether it may be sent twice.
 - `access`: access tokens and certificates that follow their files.
-- `connection`: sockets that obey a deadline, and streams of server-sent events.
+- `connection`: sockets that obey a deadline.
+- `http`: HTTP/1.1 and server-sent events on such a socket.
 - `response`: responses, and the errors that they become.
 - `endpoint`: one server's address, with its idle connections.
 

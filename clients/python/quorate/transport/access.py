@@ -108,7 +108,6 @@ def _token_source(token: str | None, path: str | None) -> Callable[[], str | Non
 def _parse_token(text: str, origin: str) -> str:
     token = text.strip().strip("\ufeff")
     if not token or not is_visible_ascii(token):
-        # The error of http.client would print the access token.
         raise ValueError(f"{origin} must contain one access token, in visible ASCII")
     return token
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 
 from ..errors import Error
+from ..runtime.steps import Steps
 from .endpoint import Endpoint
 from .endpoints import Endpoints
 from .probe import send_probe
@@ -43,13 +44,14 @@ class Agreement:
         errors = self._errors.items()
         return [endpoint for endpoint, error in errors if error.code in LOCAL_REJECTIONS]
 
-    def probe(self, endpoint: Endpoint, deadline: float) -> None:
+    def probe(self, endpoint: Endpoint, deadline: float) -> Steps[None]:
         """Raises `TransportError` if a server has rejected the client, and this one is silent. A
         write would otherwise wait for it, and get an unknown outcome.
         """
         if self.is_pending():
             attempt_deadline = self._endpoints.attempt_deadline(deadline)
-            send_probe(endpoint, min(attempt_deadline, time.monotonic() + CONFIRM_TIMEOUT))
+            confirm_by = time.monotonic() + CONFIRM_TIMEOUT
+            yield from send_probe(endpoint, min(attempt_deadline, confirm_by))
 
     def unanimous(self) -> Error | None:
         """Returns the rejection if every server has been asked, and all that responded agree."""

@@ -1,4 +1,4 @@
-"""Opens HTTP connections, and reads server-sent events from them.
+"""Non-blocking sockets, with or without TLS.
 
 A socket's timeout applies to each single read, so a server that trickles bytes could hold a request
 forever. The sockets here have a deadline instead, which is a time of `time.monotonic`.
@@ -8,22 +8,22 @@ Every failure becomes a `TransportError`, which says whether the request may hav
 
 from __future__ import annotations
 
-import contextlib
-import http.client
-import math
+import os
 import socket
 import ssl
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Callable, NamedTuple
 from urllib.parse import urlsplit
 
+from ..runtime.steps import Steps, Wait
 from .access import TlsFiles
 
-#: A stream is considered dead after this many silent seconds. The server sends data every 5 s.
-QUIET_MAX = 8.0
-#: The shortest timeout of a socket, in seconds. A timeout of zero would make it non-blocking.
-TIMEOUT_MIN = 0.001
+#: The bytes that one read asks for. A whole TLS record fits, so no decrypted bytes stay behind in
+#: the TLS library, where a wait for the socket would miss them.
+RECEIVE_SIZE = 65536
+#: The exceptions which mean that an operation has to be repeated once the socket is ready.
+NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class TransportError(Exception):
@@ -49,6 +49,12 @@ class Origin(NamedTuple):
     def __repr__(self) -> str:
         return f"<Origin {self.url}>"
 
+    def authority(self) -> str:
+        """Returns the host and port for the header `Host`, without the zone of an IPv6 address."""
+        host = self.host.partition("%")[0].encode("idna").decode()
+        host = f"[{host}]" if ":" in host else host
+        return host if self.port == 80 else f"{host}:{self.port}"
+
     @classmethod
     def parse(
         cls, url: str, tls: TlsFiles | None, headers: Callable[[], Mapping[str, str]]
@@ -68,138 +74,86 @@ class Address(NamedTuple):
     sockaddr: tuple[Any, ...]
 
 
-def connect(origin: Origin, address: Address, deadline: float) -> http.client.HTTPConnection:
+def connect(origin: Origin, address: Address, deadline: float) -> Steps[socket.socket]:
     """Connects to one address of an origin, and completes the TLS handshake if there is one."""
+    sock = None
     try:
-        with contextlib.ExitStack() as close_on_failure:
-            sock: socket.socket = _PlainSocket(address.family)
-            close_on_failure.enter_context(sock)
-
-            # Requests are written in one piece, so Nagle's algorithm would only delay them.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.settimeout(timeout_until(deadline))
+        sock = socket.socket(address.family)
+        sock.setblocking(False)
+        # Requests are written in one piece, so Nagle's algorithm would only delay them.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        try:
             sock.connect(address.sockaddr)
+        except BlockingIOError:
+            while not Wait(0, writable=(sock.fileno(),)).block():
+                yield _wait(sock, deadline, to_write=True)
+            if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(code, os.strerror(code)) from None
 
-            if origin.tls:
-                context = origin.tls.context()
-                context.sslsocket_class = _TlsSocket
-                sock.settimeout(timeout_until(deadline))
-                sock = context.wrap_socket(sock, server_hostname=origin.host)
-            close_on_failure.pop_all()
-    except (OSError, UnicodeError) as error:
-        raise _transport_error(error, is_sent=False) from None
+        if origin.tls:
+            sock = origin.tls.context().wrap_socket(
+                sock, server_hostname=origin.host, do_handshake_on_connect=False
+            )
+            yield from _shake_hands(sock, deadline)
+        return sock
+    except BaseException as error:
+        if sock:
+            sock.close()
+        if isinstance(error, (OSError, UnicodeError)):
+            raise transport_error(error, is_sent=False) from None
+        raise
 
-    connection = http.client.HTTPConnection(origin.host, origin.port)
-    connection.sock = sock
-    return connection
+
+def _shake_hands(sock: ssl.SSLSocket, deadline: float) -> Steps[None]:
+    while True:
+        try:
+            return sock.do_handshake()
+        except NOT_READY as error:
+            to_write = isinstance(error, ssl.SSLWantWriteError)
+        yield _wait(sock, deadline, to_write)
 
 
-def timeout_until(deadline: float) -> float:
-    return max(deadline - time.monotonic(), TIMEOUT_MIN)
+def send(sock: socket.socket, data: bytes, deadline: float) -> Steps[None]:
+    """Sends all of the data, or raises `OSError`."""
+    unsent = memoryview(data)
+    while unsent:
+        try:
+            unsent = unsent[sock.send(unsent) :]
+            continue
+        except NOT_READY as error:
+            to_write = not isinstance(error, ssl.SSLWantReadError)
+        yield _wait(sock, deadline, to_write)
+
+
+def receive(sock: socket.socket, deadline: float) -> Steps[bytes]:
+    """Returns the next bytes, which are empty at the end of the stream, or raises `OSError`."""
+    to_write = False
+    while True:
+        yield _wait(sock, deadline, to_write)
+        try:
+            return sock.recv(RECEIVE_SIZE)
+        except NOT_READY as error:
+            to_write = isinstance(error, ssl.SSLWantWriteError)
+
+
+def _wait(sock: socket.socket, deadline: float, to_write: bool) -> Wait:
+    if time.monotonic() >= deadline:
+        raise socket.timeout
+    descriptors = (sock.fileno(),)
+    return Wait(deadline, (), descriptors) if to_write else Wait(deadline, descriptors)
 
 
 def is_reusable(sock: socket.socket) -> bool:
     """Returns true if neither data nor the end of the stream is pending on an idle connection."""
     try:
-        sock.settimeout(0)
         sock.recv(1)
-    except (BlockingIOError, ssl.SSLWantReadError):
-        return True
-    except OSError:
-        pass
+    except OSError as error:
+        return isinstance(error, NOT_READY)
     return False
 
 
-class _DeadlineMixin:
-    """A socket mixin that enforces a read deadline. `http.client` reads through `recv_into`."""
-
-    deadline = math.inf
-    #: The longest wait for the next bytes, in seconds.
-    quiet_max = math.inf
-
-    def recv_into(self, *args: Any) -> Any:
-        left = min(self.deadline - time.monotonic(), self.quiet_max)
-        if left <= 0:
-            raise socket.timeout
-        self.settimeout(left)  # type: ignore[attr-defined]
-        return super().recv_into(*args)  # type: ignore[misc]
-
-
-class _PlainSocket(_DeadlineMixin, socket.socket):
-    pass
-
-
-class _TlsSocket(_DeadlineMixin, ssl.SSLSocket):
-    pass
-
-
-class ServerEvent(NamedTuple):
-    """One server-sent event. A heartbeat has an empty `kind`."""
-
-    kind: str
-    id: str | None
-    data: str
-
-
-class EventStream:
-    """A response body that consists of server-sent events."""
-
-    def __init__(
-        self, connection: http.client.HTTPConnection, sock: Any, response: http.client.HTTPResponse
-    ) -> None:
-        self._connection = connection
-        # Proxies send `Connection: close`, after which `connection.sock` is None.
-        self._sock = sock
-        self._sock.quiet_max = QUIET_MAX
-        self._response = response
-
-    def read(self, deadline: float) -> ServerEvent:
-        """Reads the next event, which consists of `field: value` lines and an empty line."""
-        fields: dict[str, str] = {}
-        self._sock.deadline = deadline
-        with closed_if_broken(self._connection):
-            while True:
-                line = self._response.readline()
-                if not line:
-                    raise ConnectionError("the server closed the stream")
-
-                # A comment has a value but no field, and is skipped.
-                field, _, value = line.decode(errors="replace").rstrip("\r\n").partition(":")
-                if field:
-                    fields[field] = value.removeprefix(" ")
-                elif not value:
-                    break
-
-        # The server's heartbeat is only a comment.
-        if "data" not in fields:
-            return ServerEvent("", None, "")
-        return ServerEvent(fields.get("event", ""), fields.get("id"), fields["data"])
-
-    def close(self) -> None:
-        """Shuts down the stream, which interrupts a `read` in another thread."""
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
-
-    def __del__(self) -> None:
-        # `close` cannot do this, because another thread may still be reading.
-        self._response.close()
-        self._connection.close()
-
-
-@contextlib.contextmanager
-def closed_if_broken(connection: http.client.HTTPConnection) -> Iterator[None]:
-    """Closes the connection on failure, so that leftover bytes cannot corrupt the next response."""
-    try:
-        yield
-    except BaseException as error:
-        connection.close()
-        if isinstance(error, (OSError, http.client.HTTPException)):
-            raise _transport_error(error, is_sent=True) from None
-        raise
-
-
-def _transport_error(error: Exception, *, is_sent: bool) -> TransportError:
-    """Converts a socket, TLS or HTTP error, and adds advice for the common causes."""
+def transport_error(error: Exception, *, is_sent: bool) -> TransportError:
+    """Converts a socket or TLS error, and adds advice for the common causes."""
     detail = getattr(error, "strerror", None) or str(error) or type(error).__name__
     code = "connection_lost" if is_sent else "unreachable"
 
@@ -213,6 +167,4 @@ def _transport_error(error: Exception, *, is_sent: bool) -> TransportError:
         detail += ": pass the CA certificate of the server as tls_roots"
     elif isinstance(error, ssl.SSLError) and not is_sent:
         detail += ": if the server does not use TLS, use http://"
-    elif isinstance(error, http.client.HTTPException) and not isinstance(error, OSError):
-        code, detail = "unreadable", "it is not HTTP: if the server uses TLS, use https://"
     return TransportError(code, detail, is_sent)

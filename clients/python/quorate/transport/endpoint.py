@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 import threading
 import time
 from collections import deque
-from http.client import HTTPConnection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..encoding import encode
-from .connection import (
-    Address,
-    EventStream,
-    Origin,
-    TransportError,
-    closed_if_broken,
-    connect,
-    is_reusable,
-    timeout_until,
-)
+from ..runtime.steps import Steps
+from .connection import Address, Origin, TransportError, connect, is_reusable, send, transport_error
+from .http import EventStream, ResponseReader, encode_request
 from .request import Request
 from .response import Health, Response
 
@@ -30,7 +23,7 @@ IDLE_MAX = 10.0
 
 
 class _Idle(NamedTuple):
-    connection: HTTPConnection
+    sock: socket.socket
     since: float
 
 
@@ -53,6 +46,8 @@ class Endpoint:
         self.name = origin.url
         if address and address.sockaddr[0] != origin.host:
             self.name = f"{origin.url} ({address.sockaddr[0]})"
+        #: The value of the header `Host`.
+        self._authority = origin.authority() if address else ""
 
         #: The order of preference in `Endpoints`. The lowest rank is tried first.
         self.rank = 0
@@ -73,11 +68,11 @@ class Endpoint:
         connect_by: float,
         deadline: float,
         is_stream: bool = False,
-    ) -> Response:
+    ) -> Steps[Response]:
         """Sends a request to the complete `path`, and reads the response by `deadline`. A new
         connection must be open by `connect_by`. Raises `TransportError` without a response."""
         try:
-            return self._exchange(request, path, connect_by, deadline, is_stream)
+            return (yield from self._exchange(request, path, connect_by, deadline, is_stream))
         except TransportError:
             self.close_idle()
             raise
@@ -89,37 +84,45 @@ class Endpoint:
         # Other threads may take connections at the same time.
         with contextlib.suppress(IndexError):
             while True:
-                self._idle.pop().connection.close()
+                self._idle.pop().sock.close()
 
     def _exchange(
         self, request: Request, path: str, connect_by: float, deadline: float, is_stream: bool
-    ) -> Response:
-        body = None if request.body is None else encode(request.body)
-        connection = self._take_idle() or self._connect(connect_by)
-        sock: Any = connection.sock
+    ) -> Steps[Response]:
+        body = b"" if request.body is None else encode(request.body)
+        headers = {"Host": self._authority, **self.origin.headers(), **request.headers}
+        message = encode_request(request.method, path, headers, body)
+        sock = self._take_idle() or (yield from self._connect(connect_by))
 
-        with closed_if_broken(connection):
-            sock.deadline = deadline
-            sock.settimeout(timeout_until(deadline))
-            headers = {**self.origin.headers(), **request.headers}
-            connection.request(request.method, path, body, headers)
+        try:
+            # The process or its event loop may have been paused while it connected. Nobody would
+            # wait for the response, so the outcome would be unknown.
+            if time.monotonic() >= deadline:
+                raise TransportError("timed_out", "", is_sent=False)
+            yield from send(sock, message, deadline)
 
-            response = connection.getresponse()
+            reader = ResponseReader(sock, deadline)
+            status, headers = yield from reader.read_head()
             self.is_silent = False
-            response_headers: Any = response.headers
 
             # A stream keeps its connection, which never returns to the pool.
-            if is_stream and response.status == 200:
-                events = EventStream(connection, sock, response)
-                return Response(response.status, response_headers, b"", events)
-            result = Response(response.status, response_headers, response.read())
+            if is_stream and status == 200:
+                return Response(status, headers, b"", EventStream(reader))
+            response = Response(status, headers, (yield from reader.read_body()))
+        except BaseException as error:
+            # Leftover bytes would corrupt the next response.
+            sock.close()
+            if isinstance(error, OSError):
+                raise transport_error(error, is_sent=True) from None
+            raise
 
-        # The socket is gone if the server has sent `Connection: close`.
-        if connection.sock:
-            self._idle.append(_Idle(connection, time.monotonic()))
-        return result
+        if reader.is_reusable():
+            self._idle.append(_Idle(sock, time.monotonic()))
+        else:
+            sock.close()
+        return response
 
-    def _take_idle(self) -> HTTPConnection | None:
+    def _take_idle(self) -> socket.socket | None:
         """Returns an idle connection that the server has not closed."""
         if self._process != os.getpid():
             # A forked process must not write to its parent's connections.
@@ -131,11 +134,11 @@ class Endpoint:
                 idle = self._idle.pop()
             except IndexError:
                 return None
-            if time.monotonic() - idle.since < IDLE_MAX and is_reusable(idle.connection.sock):
-                return idle.connection
-            idle.connection.close()
+            if time.monotonic() - idle.since < IDLE_MAX and is_reusable(idle.sock):
+                return idle.sock
+            idle.sock.close()
 
-    def _connect(self, deadline: float) -> HTTPConnection:
+    def _connect(self, deadline: float) -> Steps[socket.socket]:
         if not self.address:
             detail = f"cannot look up {self.origin.host!r}: {self.lookup_error}"
             raise TransportError("unreachable", detail, is_sent=False)

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Callable
 
+from ..runtime.steps import Steps, wait_for
 from .connection import Origin
 from .endpoint import Endpoint
 from .hosts import Host
@@ -55,7 +56,7 @@ class Endpoints:
         """Returns the endpoints of all hosts, in the configured order."""
         return [endpoint for host in self.hosts for endpoint in host.endpoints]
 
-    def pick(self, tries: Counter[Endpoint], deadline: float) -> Endpoint:
+    def pick(self, tries: Counter[Endpoint], deadline: float) -> Steps[Endpoint]:
         """Returns the endpoint to try next. This may have to wait for a DNS lookup."""
 
         def order(endpoint: Endpoint) -> tuple[int, int]:
@@ -66,7 +67,7 @@ class Endpoints:
 
         # The lookup may replace the host's endpoints, so the final choice comes after it.
         host = min(self.hosts, key=lambda host: min(map(order, host.endpoints)))
-        host.wait(self.attempt_deadline(deadline))
+        yield from host.wait(self.attempt_deadline(deadline))
         return min(host.endpoints, key=order)
 
     def rounds(self, tries: Counter[Endpoint]) -> int:
@@ -110,7 +111,7 @@ class Endpoints:
 
     def skip_silent(
         self, tries: Counter[Endpoint], limit: float, is_obsolete: Callable[[], bool]
-    ) -> None:
+    ) -> Steps[None]:
         """Makes `pick` return the first server of this round that responds to a probe, if any.
         Gives up after `limit` seconds, or once `is_obsolete` returns true."""
         known = sorted(self.known(), key=lambda endpoint: endpoint.rank)
@@ -118,17 +119,18 @@ class Endpoints:
         # The last server is the one that has just timed out.
         candidates = [endpoint for endpoint in known[:-1] if tries[endpoint] == rounds]
 
-        responsive = find_responsive(candidates, limit, is_obsolete)
+        responsive = yield from find_responsive(candidates, limit, is_obsolete)
         if not responsive:
             return
 
         for skipped in candidates[: candidates.index(responsive)]:
             tries[skipped] += 1
             self.mark_failed(skipped)
+            skipped.close_idle()
 
     def find_better(
         self, than: Health, timeout: float = math.inf, wait_max: float = SEARCH_WAIT_MAX
-    ) -> bool:
+    ) -> Steps[bool]:
         """Fails over to the healthiest server after an unsure response. Returns true if the current
         server is now better than `than`.
 
@@ -141,7 +143,8 @@ class Endpoints:
                 current = self.current()
                 others = [endpoint for endpoint in self.known() if endpoint is not current]
                 search = self._search = Search(others, self._switch_if_better)
-            search.ended.wait(min(timeout, search.began + wait_max - time.monotonic()))
+            deadline = min(time.monotonic() + timeout, search.began + wait_max)
+            yield from wait_for(search.ended, deadline)
         return self.health() > than
 
     def _switch_if_better(self, endpoint: Endpoint, health: Health) -> None:

@@ -16,6 +16,7 @@ from collections import Counter
 from typing import Callable
 
 from ..errors import Error
+from ..runtime.steps import Steps
 from .agreement import Agreement
 from .backoff import backoff
 from .endpoint import Endpoint
@@ -45,21 +46,21 @@ class Attempts:
         #: True if any attempt of this request has timed out.
         self._has_timed_out = False
 
-    def next_server(self, has_late_result: Callable[[], bool]) -> Endpoint:
+    def next_server(self, has_late_result: Callable[[], bool]) -> Steps[Endpoint]:
         """Returns the server to ask. A late result of a hedged attempt cuts the probes short."""
         if self._replaces_probe():
-            return self._endpoints.pick(self._tries, time.monotonic() + PROBE_DELAY)
+            return (yield from self._endpoints.pick(self._tries, time.monotonic() + PROBE_DELAY))
 
         # A rejection becomes final only after every server was asked, so none may be skipped.
         if self._needs_probes and not self.agreement.is_pending():
             # If all servers are slow, the first attempt needs most of the request's time.
             left = self._deadline - time.monotonic()
             limit = left / 2 if self._errors else left / 6
-            self._endpoints.skip_silent(self._tries, limit, has_late_result)
+            yield from self._endpoints.skip_silent(self._tries, limit, has_late_result)
             if self._begins_with_probes:
                 self._endpoints.needs_probes = False
 
-        return self._endpoints.pick(self._tries, self._deadline)
+        return (yield from self._endpoints.pick(self._tries, self._deadline))
 
     def hedge_time(self) -> float:
         """Returns when to ask another server too, if the next attempt has no response by then."""

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable
 
 from ..runtime import background
+from ..runtime.steps import Steps, wait_for
 from .connection import Address, Origin
 from .endpoint import Endpoint
 
@@ -63,12 +64,11 @@ class Host:
             # No thread can be started, so keep using the known addresses.
             resolved.set()
 
-    def wait(self, deadline: float) -> None:
+    def wait(self, deadline: float) -> Steps[None]:
         """Waits for the current lookup, but only briefly if addresses are already known."""
         if self.endpoints[0].address:
             deadline = min(deadline, self._lookup_began + REFRESH_TIMEOUT)
-        if not self._resolved.is_set():
-            self._resolved.wait(deadline - time.monotonic())
+        return wait_for(self._resolved, deadline)
 
     def _look_up(self, resolved: threading.Event) -> None:
         try:

@@ -7,13 +7,10 @@ probed after 100 ms and wins, whereas a real request would have waited seconds f
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import queue
 import time
 from typing import Callable
 
-from ..runtime import background
+from ..runtime.steps import Race, Steps, Wait
 from .connection import TransportError
 from .endpoint import Endpoint
 from .request import PLAIN_GET
@@ -27,7 +24,7 @@ PROBE_TIMEOUT = 1.0
 
 def find_responsive(
     candidates: list[Endpoint], limit: float, is_obsolete: Callable[[], bool]
-) -> Endpoint | None:
+) -> Steps[Endpoint | None]:
     """Returns the first server that responds to a probe within `limit` seconds. Gives up early
     if `is_obsolete` returns true."""
     # Without a choice, a probe would only take time away from the request.
@@ -35,32 +32,31 @@ def find_responsive(
         return None
 
     deadline = time.monotonic() + min(limit, PROBE_TIMEOUT)
-    responsive: queue.SimpleQueue[Endpoint] = queue.SimpleQueue()
-    unprobed = iter(candidates)
-    not_failed = set(candidates)
+    unprobed = candidates.copy()
+    next_at = 0.0
 
-    def probe(endpoint: Endpoint) -> None:
+    def probe(endpoint: Endpoint) -> Steps[Endpoint | None]:
         try:
-            send_probe(endpoint, deadline)
-            responsive.put(endpoint)
+            yield from send_probe(endpoint, deadline)
         except TransportError:
-            not_failed.remove(endpoint)
+            return None
+        return endpoint
 
-    while not_failed and time.monotonic() < deadline and not is_obsolete():
-        if endpoint := next(unprobed, None):
-            try:
-                background.start("probe", functools.partial(probe, endpoint))
-            except RuntimeError:
-                # No thread can be started, so the request has to try the servers in turn.
-                return None
+    probes: Race[Endpoint | None] = Race()
+    with probes:
+        while (unprobed or probes.running) and time.monotonic() < deadline and not is_obsolete():
+            if time.monotonic() >= next_at:
+                next_at = time.monotonic() + PROBE_DELAY
+                if unprobed:
+                    probes.advance(probe(unprobed.pop(0)))
 
-        head_start = min(deadline - time.monotonic(), PROBE_DELAY)
-        with contextlib.suppress(queue.Empty):
-            return responsive.get(timeout=max(head_start, 0))
+            yield from probes.wait(Wait(min(next_at, deadline)))
+            if responsive := next(filter(None, probes.finished), None):
+                return responsive
     return None
 
 
-def send_probe(endpoint: Endpoint, deadline: float) -> None:
+def send_probe(endpoint: Endpoint, deadline: float) -> Steps[None]:
     """Raises `TransportError` unless the server responds in time."""
     # Any status counts, because a proxy may not forward this path.
-    endpoint.send(PLAIN_GET, "/livez", deadline, deadline)
+    yield from endpoint.send(PLAIN_GET, "/livez", deadline, deadline)

@@ -19,7 +19,8 @@ from typing import Generic, NamedTuple, TypeVar
 
 from ..entries import Entry
 from ..errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
-from .connection import EventStream, TransportError
+from .connection import TransportError
+from .http import EventStream
 from .request import Request
 
 #: The titles of the client's own error codes. Later codes are more informative.

@@ -14,6 +14,7 @@ import time
 from typing import Callable
 
 from ..runtime import background
+from ..runtime.steps import run
 from .connection import TransportError
 from .endpoint import Endpoint
 from .request import PLAIN_GET
@@ -57,7 +58,7 @@ def _read_health(endpoint: Endpoint) -> Health | None:
     deadline = time.monotonic() + SEARCH_TIMEOUT
     try:
         # Every credential is allowed to list names, and only the response headers matter.
-        response = endpoint.send(PLAIN_GET, "/v1/ap/names?limit=1", deadline, deadline)
+        response = run(endpoint.send(PLAIN_GET, "/v1/ap/names?limit=1", deadline, deadline))
     except TransportError:
         return None
     return response.health if response.status == 200 else None

@@ -18,12 +18,13 @@ from typing import Any, Callable, TypeVar
 from ..entries import Entry, Token
 from ..errors import Error, NoAnswer, NotApplied, Refused
 from ..runtime.clock import now
+from ..runtime.steps import Race, Steps, run, sleep
 from .connection import TransportError
 from .endpoint import Endpoint
 from .endpoints import Endpoints
 from .failover import Attempts
 from .fence import Fence
-from .hedge import Hedge
+from .hedge import Finished, Hedge
 from .request import Request
 from .response import (
     LEASE_GONE,
@@ -65,20 +66,26 @@ class Transport:
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Reply[T]:
         """Like `call`, but includes the send time, and returns a rejection without raising."""
+        return run(self._call(request, read, timeout))
+
+    def _call(
+        self, request: Request, read: Callable[[Any], T], timeout: float | None = None
+    ) -> Steps[Reply[T]]:
         deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
-        reply = self._send_with_failover(request, read, deadline)
+        reply = yield from self._send_with_failover(request, read, deadline)
         if reply.health is Health.SURE:
             return reply
 
         # A write is already applied, so only later requests benefit from a better server.
         if request.method != "GET":
-            self.endpoints.find_better(Health.UNSURE, timeout=0)
+            yield from self.endpoints.find_better(Health.UNSURE, timeout=0)
             return reply
 
         # An unsure server may be missing entries, so a read is repeated at a sure server.
-        if self.endpoints.find_better(Health.UNSURE, timeout=(deadline - time.monotonic()) / 2):
+        search_time = (deadline - time.monotonic()) / 2
+        if (yield from self.endpoints.find_better(Health.UNSURE, search_time)):
             with contextlib.suppress(NoAnswer):
-                return self._send_with_failover(request, read, deadline)
+                return (yield from self._send_with_failover(request, read, deadline))
         return reply
 
     def call_keep_alive(
@@ -86,9 +93,9 @@ class Transport:
     ) -> Reply[T]:
         """Sends a keep-alive, which may take longer than the client's timeout."""
         deadline = time.monotonic() + self._keep_alive_timeout(timeout)
-        reply = self._send_with_failover(request, read, deadline)
+        reply = run(self._send_with_failover(request, read, deadline))
         if reply.health < Health.SURE:
-            self.endpoints.find_better(Health.UNSURE, timeout=0)
+            run(self.endpoints.find_better(Health.UNSURE, timeout=0))
         return reply
 
     def _keep_alive_timeout(self, remaining: float) -> float:
@@ -123,50 +130,57 @@ class Transport:
 
     def _send_with_failover(
         self, request: Request, read: Callable[[Any], T], deadline: float
-    ) -> Reply[T]:
+    ) -> Steps[Reply[T]]:
         """Tries each server in turn until the registry accepts or rejects the request."""
         attempts = Attempts(self.endpoints, request, deadline)
-        hedge = self._new_hedge(request)
+        # The attempts of a hedged request, which continue during every other wait.
+        race: Race[Finished] = Race()
+        hedge = self._new_hedge(request, race)
         longest_attempt = 0.0
 
-        while True:
-            server = attempts.next_server(lambda: bool(hedge and hedge.has_result()))
-            began = time.monotonic()
-            try:
-                _probe_after_rejection(attempts, server, request, deadline)
-                if hedge:
-                    hedge_at = attempts.hedge_time()
-                    responder, reply = self._ask_hedged(
-                        hedge, server, request, read, hedge_at, deadline
-                    )
-                else:
-                    responder, reply = server, self.ask(server, request, read, deadline)
-                return self._accept(attempts, responder, request, reply)
-            except Error as error:
+        with race:
+            while True:
+                server = yield from race.during(attempts.next_server(lambda: bool(race.finished)))
+                began = time.monotonic()
+                try:
+                    if attempts.agreement.is_pending():
+                        yield from race.during(_probe_after_rejection(attempts, server, deadline))
+                    if hedge:
+                        attempt = self._exchange(server, request, read, deadline, deadline)
+                        responder, reply = yield from hedge.ask(
+                            server, attempt, attempts.hedge_time()
+                        )
+                    else:
+                        responder = server
+                        reply = yield from self._ask(server, request, read, deadline)
+                    return self._accept(attempts, responder, request, reply)
+                except TransportError as broken:
+                    failure = error_without_response(request, broken, server.name)
+                except Error as error:
+                    failure = error
+
                 longest_attempt = max(longest_attempt, time.monotonic() - began)
-                pause = attempts.retry_after(server, error)
+                pause = attempts.retry_after(server, failure)
+                if pause is None:
+                    break
+                yield from race.during(sleep(pause))
 
-            if pause is None:
-                break
-            time.sleep(pause)
-
-        if hedge:
             # A slow attempt may still succeed, or reveal that the outcome is unknown.
-            for late in hedge.late_results():
+            while hedge and (late := (yield from hedge.late_result(deadline))):
                 if not isinstance(late.result, Error):
                     return self._accept(attempts, late.server, request, late.result)
                 attempts.record(late.server, late.result)
-        else:
+
+        if not hedge:
             # The servers may just be far away, so the attempts of the next write get more time.
             self.endpoints.write_time = longest_attempt
-
         raise attempts.give_up()
 
-    def _new_hedge(self, request: Request) -> Hedge | None:
+    def _new_hedge(self, request: Request, race: Race[Finished]) -> Hedge | None:
         if request.is_keep_alive:
-            return Hedge(delay_max=min(HEDGE_DELAY_MAX, self.timeout / 2))
+            return Hedge(race, delay_max=min(HEDGE_DELAY_MAX, self.timeout / 2))
         if request.is_hedged:
-            return Hedge(delay_max=math.inf)
+            return Hedge(race, delay_max=math.inf)
         return None
 
     def _accept(
@@ -183,6 +197,11 @@ class Transport:
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Sends a request to one server, without changing the client's current server."""
+        return run(self._ask(endpoint, request, read, deadline))
+
+    def _ask(
+        self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
+    ) -> Steps[Reply[T]]:
         fence = request.fence
         while True:
             # Whoever replaces a write raises the epoch afterwards. So in this order, an attempt
@@ -197,7 +216,7 @@ class Transport:
             respond_by = cancel_at if attempt.may_be_resent else deadline
 
             try:
-                return self._exchange(endpoint, attempt, read, cancel_at, respond_by)
+                return (yield from self._exchange(endpoint, attempt, read, cancel_at, respond_by))
             except EpochStale as stale:
                 if fence:
                     fence.raise_to(stale.epoch)
@@ -210,25 +229,6 @@ class Transport:
             if time.monotonic() >= deadline:
                 raise NotApplied("timed_out", TITLES["timed_out"], "", endpoint.name, True)
 
-    def _ask_hedged(
-        self,
-        hedge: Hedge,
-        server: Endpoint,
-        request: Request,
-        read: Callable[[Any], T],
-        hedge_at: float,
-        deadline: float,
-    ) -> tuple[Endpoint, Reply[T]]:
-        """Like `ask`, but the reply may come from the server of an earlier attempt."""
-
-        def send(until: float) -> Reply[T]:
-            return self._exchange(server, request, read, until, until)
-
-        try:
-            return hedge.ask(server, send, hedge_at, deadline)
-        except TransportError as late:
-            raise error_without_response(request, late, server.name) from None
-
     def _exchange(
         self,
         server: Endpoint,
@@ -236,12 +236,12 @@ class Transport:
         read: Callable[[Any], T],
         connect_by: float,
         deadline: float,
-    ) -> Reply[T]:
+    ) -> Steps[Reply[T]]:
         """Makes one attempt. Returns a definite result, and raises every other failure."""
         sent = now()
         try:
             path = self.path(request.path, deadline - time.monotonic())
-            response = server.send(request, path, connect_by, deadline)
+            response = yield from server.send(request, path, connect_by, deadline)
         except TransportError as broken:
             raise error_without_response(request, broken, server.name) from None
 
@@ -271,13 +271,11 @@ class Transport:
         return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"
 
 
-def _probe_after_rejection(
-    attempts: Attempts, server: Endpoint, request: Request, deadline: float
-) -> None:
-    """Fails the attempt if another server has rejected the client, and this server is silent."""
+def _probe_after_rejection(attempts: Attempts, server: Endpoint, deadline: float) -> Steps[None]:
+    """Raises `TransportError` if another server has rejected the client, and this one is silent."""
     try:
-        attempts.agreement.probe(server, deadline)
+        yield from attempts.agreement.probe(server, deadline)
     except TransportError as broken:
         # Only the probe was sent, and not the request.
         broken.is_sent = False
-        raise error_without_response(request, broken, server.name) from None
+        raise

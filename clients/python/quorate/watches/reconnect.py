@@ -13,6 +13,7 @@ from collections import Counter
 from typing import Callable
 
 from ..errors import Error
+from ..runtime.steps import run
 from ..transport.agreement import Agreement
 from ..transport.backoff import backoff
 from ..transport.endpoint import Endpoint
@@ -48,11 +49,11 @@ class Reconnector:
         # A rejection becomes final only after every server was asked, so none may be skipped.
         if self.needs_probes and not self._agreement.is_pending():
             limit = (deadline - time.monotonic()) / 2
-            self._endpoints.skip_silent(self.tries, limit, is_closed)
+            run(self._endpoints.skip_silent(self.tries, limit, is_closed))
         self.needs_probes = False
 
-        self.server = self._endpoints.pick(self.tries, deadline)
-        self._agreement.probe(self.server, deadline)
+        self.server = run(self._endpoints.pick(self.tries, deadline))
+        run(self._agreement.probe(self.server, deadline))
 
         # Once all servers have failed, an attempt gets all the time, because they may just be slow.
         if self.tries[self.server]:

@@ -21,8 +21,10 @@ from ..aio import Stop
 from ..entries import Change, Entry, Event
 from ..errors import Error
 from ..runtime.background import log
+from ..runtime.steps import run
 from ..session import Session
-from ..transport.connection import QUIET_MAX, EventStream, ServerEvent, TransportError
+from ..transport.connection import TransportError
+from ..transport.http import QUIET_MAX, EventStream, ServerEvent
 from ..transport.request import PLAIN_GET, Request
 from ..transport.response import (
     LOCAL_REJECTIONS,
@@ -165,7 +167,7 @@ class Stream:
 
         request = self._request()
         path = self._client.path(request.path, deadline - time.monotonic())
-        response = server.send(request, path, deadline, deadline, is_stream=True)
+        response = run(server.send(request, path, deadline, deadline, is_stream=True))
 
         self._connection = response.events
         self._is_server_unsure = False
@@ -202,7 +204,7 @@ class Stream:
 
         # If this server has become sure, keep the connection, which will report that.
         endpoints = self._client.endpoints
-        has_sure = endpoints.find_better(Health.UNSURE, deadline - time.monotonic())
+        has_sure = run(endpoints.find_better(Health.UNSURE, deadline - time.monotonic()))
         if has_sure and endpoints.current() is not self._reconnector.server:
             self._abandon_connection()
             self._reconnector.tries.clear()

@@ -1,0 +1,143 @@
+"""HTTP as proxies speak it, and requests that need no thread."""
+
+import json
+import signal
+import socket
+import threading
+import time
+from unittest import mock
+
+import quorate
+from quorate.transport.fence import Fence
+from quorate.transport.request import Request
+
+from .servers import SOON, Server, WaitingTest
+from .test_failover import ENTRY, GOOD, is_silent
+from .test_signals import TimeLimit
+from .test_slow_servers import JOIN
+
+BODY = json.dumps(ENTRY)
+SIZED = f"Content-Length: {len(BODY)}\r\n\r\n{BODY}"
+CHUNKED = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+CHUNKS = f"A;x=y\r\n{BODY[:10]}\r\n{len(BODY) - 10:x}\r\n{BODY[10:]}\r\n0\r\n"
+
+
+class TransportTest(WaitingTest):
+    def client(self, *handlers, timeout=SOON):
+        self.servers = [self.closing(Server(handler)) for handler in handlers]
+        return quorate.Client([server.url for server in self.servers], timeout=timeout)
+
+    def whereis(self, client):
+        return client.whereis("x")
+
+    def register(self, client, **options):
+        return client.register("x", "a", **options)
+
+    def forbid_threads(self):
+        """Makes the test fail if its own thread starts another one."""
+        start, own = threading.Thread.start, threading.current_thread()
+
+        def checked_start(thread):
+            self.assertIsNot(threading.current_thread(), own, f"{thread.name} was started")
+            start(thread)
+
+        patch = mock.patch("threading.Thread.start", checked_start)
+        patch.start()
+        self.addCleanup(patch.stop)
+
+    def test_requests_start_no_thread_even_to_get_past_silent_servers(self):
+        client = self.client(is_silent, is_silent, GOOD, GOOD, timeout=3)
+        self.forbid_threads()
+        self.assertEqual(self.whereis(client).owner, "a")
+        self.assertEqual(self.register(client).owner, "a")
+        client.call_keep_alive(Request("POST", "leases/a/keepalive"), dict, SOON)
+
+    def test_a_deadline_during_a_handshake_means_not_applied(self):
+        # The kernel accepts the connection, but nobody responds.
+        listener = self.closing(socket.create_server(("127.0.0.1", 0)))
+        client = quorate.Client(f"https://127.0.0.1:{listener.getsockname()[1]}", timeout=0.3)
+        began = time.monotonic()
+        with self.assertRaises(quorate.NotApplied) as caught:
+            self.register(client)
+        self.assertEqual(caught.exception.code, "timed_out")
+        self.assertLess(time.monotonic() - began, 5)
+
+    def test_a_deadline_ends_a_write_that_the_server_does_not_read(self):
+        listener = self.closing(socket.create_server(("127.0.0.1", 0)))
+        client = quorate.Client(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout=1)
+        with self.assertRaises(quorate.OutcomeUnknown) as caught:
+            self.register(client, meta={"large": "x" * 8_000_000})
+        self.assertEqual(caught.exception.code, "timed_out")
+
+    def test_each_framing_is_read_in_any_pieces_and_only_a_complete_one_keeps_its_connection(self):
+        framings = {
+            f"HTTP/1.1 200 OK\r\n{SIZED}": True,
+            f"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200\r\n{SIZED}": True,
+            f"HTTP/1.1 200 OK\r\n{SIZED}".replace("\r", ""): True,
+            f"{CHUNKED}{CHUNKS}\r\n": True,
+            f"{CHUNKED}{CHUNKS}Trailer: 1\r\n\r\n": True,
+            f"HTTP/1.1 200 OK\r\nConnection: Close\r\n{SIZED}": False,
+            f"HTTP/1.0 200 OK\r\n{SIZED}": False,
+            f"HTTP/1.1 200 OK\r\n\r\n{BODY}": False,
+        }
+        for text, is_kept in framings.items():
+            for size in [1, 7, 65536]:
+
+                def respond(connection, text=text, is_kept=is_kept):
+                    connection.sendall(text.encode())
+                    return is_kept
+
+                with self.subTest(text=text, size=size):
+                    client = self.client(respond)
+                    with mock.patch("quorate.transport.connection.RECEIVE_SIZE", size):
+                        self.assertEqual(self.register(client).owner, "a")
+                    self.assertEqual(len(client.endpoints.known()[0]._idle), is_kept)
+
+    def test_a_broken_response_means_an_unknown_outcome(self):
+        codes = {
+            "HTTP/1.1 200 OK\r\nContent-": "connection_lost",
+            f"HTTP/1.1 200 OK\r\n{SIZED[:-1]}": "connection_lost",
+            f"{CHUNKED}{CHUNKS[:-3]}": "connection_lost",
+            f"{CHUNKED}-1\r\n": "unreadable",
+            f"{CHUNKED}1\r\nab\r\n": "unreadable",
+            "\x15\x03\x03\x00\x02\x02\x32": "unreadable",
+            "HTTP/1.1 200 OK\r\n" + "a: b\r\n" * 20_000: "unreadable",
+        }
+        for text, code in codes.items():
+            client = self.client(lambda connection, text=text: connection.sendall(text.encode()))
+            with self.subTest(text[:80]):
+                with self.assertRaises(quorate.OutcomeUnknown) as caught:
+                    self.register(client)
+                self.assertEqual(caught.exception.code, code)
+
+    def test_an_argument_cannot_break_out_of_its_line(self):
+        client = self.client(GOOD)
+        self.assertRaises(ValueError, self.register, client, if_match="1\r\nA: b")
+        self.assertRaises(ValueError, client.unregister, "x", "1 HTTP/1.1\r\n")
+        self.assertEqual(self.servers[0].requests, [])
+
+    def interrupt(self, client, request, has_arrived):
+        """Abandons a request once it has arrived."""
+
+        def on_alarm(*_):
+            if has_arrived.is_set():
+                signal.setitimer(signal.ITIMER_REAL, 0)
+                raise TimeLimit
+
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, on_alarm))
+        signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
+        self.assertRaises(TimeLimit, client.call, request, dict)
+
+    def test_an_abandoned_request_closes_its_connection_and_raises_the_epoch(self):
+        for request in [Request("GET", "names/x"), JOIN._replace(fence=Fence("a", "ap"))]:
+            has_arrived, is_closed = threading.Event(), threading.Event()
+
+            def waits(connection):
+                has_arrived.set()
+                if not connection.recv(1):
+                    is_closed.set()
+
+            self.interrupt(self.client(waits, GOOD), request, has_arrived)
+            self.assertTrue(is_closed.wait(SOON))
+            self.assertEqual(self.servers[1].requests, [])
+        self.assertEqual(request.fence.epoch, 1)
