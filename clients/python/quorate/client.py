@@ -6,6 +6,7 @@ do the rest: `Transport` fails over between servers, and `Session` stores what t
 
 from __future__ import annotations
 
+import functools
 import socket
 from collections.abc import Iterable
 from typing import Callable
@@ -160,9 +161,30 @@ class Client(Session):
         )
         return self.call(request, Entry.read, timeout)
 
+    async def register_async(
+        self,
+        name: str,
+        owner: str,
+        *,
+        meta: Meta | None = None,
+        takeover: bool = False,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        timeout: float | None = None,
+    ) -> Entry:
+        """Like `register`, for asyncio. After a cancellation, the outcome is unknown."""
+        request = register_without_lease(
+            name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
+        )
+        return (await self._run_async(self.call_steps(request, Entry.read, timeout))).get()
+
     def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
         """Returns the entry of a name, if it has an owner."""
         return self.get(name_path(name), timeout)
+
+    async def whereis_async(self, name: str, *, timeout: float | None = None) -> Entry | None:
+        """Like `whereis`, for asyncio."""
+        return await self._run_async(self.get_steps(name_path(name), timeout))
 
     def unregister(self, name: str, token: Token) -> bool:
         """Deletes the registration with this fencing token, and never a later registration.
@@ -172,20 +194,38 @@ class Client(Session):
         """
         return self._release(name_path(name), token)
 
+    async def unregister_async(self, name: str, token: Token) -> bool:
+        """Like `unregister`, for asyncio. After a cancellation, the outcome is unknown."""
+        return await self._release_async(name_path(name), token)
+
     def leave(self, group: str, member: str, token: Token) -> bool:
         """Deletes the membership with this fencing token, as `unregister` does for a name."""
         return self._release(member_path(group, member), token)
 
+    async def leave_async(self, group: str, member: str, token: Token) -> bool:
+        """Like `leave`, for asyncio. After a cancellation, the outcome is unknown."""
+        return await self._release_async(member_path(group, member), token)
+
     def _release(self, path: str, token: Token) -> bool:
-        # If one of our leases holds the entry, it must not restore the entry afterwards.
+        delete = self._take_from_lease(path, token)
+        return delete() if delete else self.end(path, token)
+
+    async def _release_async(self, path: str, token: Token) -> bool:
+        # This deletion has to outlast a cancellation, or the lease would keep the entry alive.
+        if delete := self._take_from_lease(path, token):
+            return await aio.in_thread("release", delete)
+        return await self._run_async(self.end_steps(path, token))
+
+    def _take_from_lease(self, path: str, token: Token) -> Callable[[], bool] | None:
+        """If one of our leases holds the entry, keeps it from restoring the entry, and returns the
+        function that deletes the entry."""
         for lease in self._shared(Renewer).leases():
-            binding = lease.forget(path, token)
-            if binding:
-                return ending.delete(lease, binding.entry, binding)
-        return self.end(path, token)
+            if binding := lease.forget(path, token):
+                return functools.partial(ending.delete, lease, binding.entry, binding)
+        return None
 
     def names(self, prefix: str = "") -> Pages:
-        """Lists the names that begin with `prefix`, in byte order."""
+        """Lists the names that begin with `prefix`, in byte order, with `for` or `async for`."""
         return Pages(self, f"names?prefix={segment(prefix)}", "names")
 
     def lease(self, ttl: float = 10.0) -> Lease:

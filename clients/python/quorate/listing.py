@@ -7,12 +7,13 @@ lists are still returned, but are marked, so that nobody mistakes a missing entr
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any
 
 from .encoding import segment
 from .entries import Entry
 from .runtime.background import log
+from .runtime.steps import Steps, run
 from .session import Session
 from .transport.request import Request
 from .transport.response import Health
@@ -35,7 +36,7 @@ class Listing(list[Entry]):
         return Listing(self, self.is_sure)
 
 
-class Pages(Iterator[Entry]):
+class Pages(Iterator[Entry], AsyncIterator[Entry]):
     """An iterator over a list, which requests each page when it is needed.
 
     Read `is_sure` after the last entry. It is false if any page came from an unsure server.
@@ -57,13 +58,20 @@ class Pages(Iterator[Entry]):
         while (entry := next(self._page, None)) is None:
             if self._after is None:
                 raise StopIteration
-            self._fetch(self._after)
+            run(self._fetch(self._after))
         return entry
 
-    def _fetch(self, after: str) -> None:
+    async def __anext__(self) -> Entry:
+        while (entry := next(self._page, None)) is None:
+            if self._after is None:
+                raise StopAsyncIteration
+            await self._client._run_async(self._fetch(self._after))
+        return entry
+
+    def _fetch(self, after: str) -> Steps[None]:
         cursor = f"&after={segment(after)}" if after else ""
         request = Request("GET", f"{self._path}&limit={PAGE_SIZE}{cursor}")
-        reply = self._client.call_timed(request, self._read)
+        reply = yield from self._client.call_steps(request, self._read)
 
         entries, self._after = reply.get()
         self._page = iter(entries)

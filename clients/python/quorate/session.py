@@ -8,9 +8,12 @@ begin with an underscore, although those layers use them.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Any, TypeVar
 
+from .aio import Driver
 from .runtime.scheduling import PerProcess
+from .runtime.steps import Steps
 from .transport.endpoints import Endpoints
 from .transport.transport import Transport
 
@@ -35,6 +38,9 @@ class Session(Transport):
         """Raises `RuntimeError` if the client is closed."""
         if self._is_closed:
             raise RuntimeError(f"{self!r} is closed")
+
+    def _run_async(self, steps: Steps[T]) -> Awaitable[T]:
+        return self._shared(Driver).run(steps)
 
     def _shared(self, kind: type[T]) -> T:
         """Returns this client's only instance of a class, which the first call creates. A forked

@@ -1,5 +1,6 @@
-"""HTTP as proxies speak it, and requests that need no thread."""
+"""HTTP as proxies speak it, and requests that need no thread, both blocking and awaited."""
 
+import asyncio
 import json
 import signal
 import socket
@@ -8,10 +9,11 @@ import time
 from unittest import mock
 
 import quorate
+from quorate.aio import Driver
 from quorate.transport.fence import Fence
 from quorate.transport.request import Request
 
-from .servers import SOON, Server, WaitingTest
+from .servers import SOON, ClusterTest, Server, WaitingTest
 from .test_failover import ENTRY, GOOD, is_silent
 from .test_signals import TimeLimit
 from .test_slow_servers import JOIN
@@ -141,3 +143,101 @@ class TransportTest(WaitingTest):
             self.assertTrue(is_closed.wait(SOON))
             self.assertEqual(self.servers[1].requests, [])
         self.assertEqual(request.fence.epoch, 1)
+
+
+class AwaitedTransportTest(TransportTest):
+    """Repeats the tests above with asyncio. Each call has a new event loop."""
+
+    def whereis(self, client):
+        return asyncio.run(client.whereis_async("x"))
+
+    def register(self, client, **options):
+        return asyncio.run(client.register_async("x", "a", **options))
+
+    def interrupt(self, client, request, has_arrived):
+        async def cancel():
+            task = asyncio.ensure_future(client._run_async(client.call_steps(request, dict)))
+            while not has_arrived.is_set():
+                await asyncio.sleep(0.01)
+            task.cancel()
+            await task
+
+        self.assertRaises(asyncio.CancelledError, asyncio.run, cancel())
+
+    def test_callers_that_cancel_early_still_leave_a_silent_server(self):
+        async def call_impatiently(call):
+            for _ in range(100):
+                try:
+                    return await asyncio.wait_for(call(), 0.1)
+                except asyncio.TimeoutError:
+                    pass
+
+        for method, arguments in [("whereis_async", ["x"]), ("register_async", ["x", "a"])]:
+            call = getattr(self.client(is_silent, GOOD, timeout=1), method)
+            self.assertTrue(asyncio.run(call_impatiently(lambda: call(*arguments))), method)
+
+    @mock.patch("quorate.aio.driver.CALLS_MAX", 2)
+    def test_further_calls_wait_for_a_turn_until_their_deadline_and_lose_none(self):
+        responds = threading.Event()
+        client = self.client(lambda connection: responds.wait(SOON) and GOOD(connection))
+
+        async def crowd():
+            calls = [asyncio.ensure_future(client.whereis_async("x")) for _ in range(20)]
+            await asyncio.sleep(0)
+            with self.assertRaisesRegex(quorate.NotApplied, "other calls"):
+                await client.register_async("x", "a", timeout=0.2)
+
+            # These cancellations hit running calls, and waiters that are about to get their turns.
+            for call in calls[:6]:
+                call.cancel()
+                await asyncio.sleep(0)
+            responds.set()
+            await asyncio.gather(*calls[6:])
+
+        asyncio.run(crowd())
+        self.assertEqual(len(client.endpoints.known()[0]._idle), 2)
+        self.assertFalse(any(text.startswith("PUT") for text in self.servers[0].requests))
+        self.assertEqual(client._shared(Driver)._turns, {})
+
+    def test_a_loop_that_cannot_watch_sockets_works_too(self):
+        class Loop(asyncio.SelectorEventLoop):
+            def unsupported(self, *_):
+                raise NotImplementedError
+
+            add_reader = remove_reader = add_writer = remove_writer = unsupported
+
+        call = self.client(GOOD).whereis_async("x")
+        self.assertEqual(self.closing(Loop()).run_until_complete(call).owner, "a")
+
+
+class AwaitedCallsTest(ClusterTest):
+    def test_names_and_members_are_written_read_and_deleted(self):
+        async def use(client, lease):
+            entry = await client.register_async(self.name, "a", meta={"port": 25})
+            self.assertEqual(await client.whereis_async(self.name), entry)
+            with self.assertRaises(quorate.Refused):
+                await client.register_async(self.name, "b")
+            self.assertEqual([each async for each in client.names(self.name)], [entry])
+            self.assertTrue(await client.unregister_async(self.name, entry.token))
+            self.assertIsNone(await client.whereis_async(self.name))
+
+            [member] = await client.group(self.name).members_async()
+            self.assertTrue(await client.leave_async(self.name, "m", member.token))
+            self.assertEqual(list(lease.entries), [])
+
+        client = self.closing(self.client())
+        with client.lease(600) as lease:
+            lease.join(self.name, "m")
+            asyncio.run(use(client, lease))
+
+    def test_concurrent_updates_of_a_configuration_all_count(self):
+        config = self.closing(self.client()).config(self.name)
+
+        def increment(old):
+            return {"count": old.get("count", 0) + 1}
+
+        async def count():
+            await asyncio.gather(*(config.update_async(increment, timeout=SOON) for _ in range(8)))
+            return await config.get_async()
+
+        self.assertEqual(asyncio.run(count()), {"count": 8})

@@ -17,6 +17,7 @@ from .. import aio
 from ..entries import Entry, Meta, name_path
 from ..errors import Error, Incompatible, NotApplied
 from ..runtime.background import log
+from ..runtime.steps import Steps, run, sleep
 from ..session import Session
 from ..transport.request import register_without_lease
 from ..watches.view import View
@@ -41,6 +42,11 @@ class Config:
         entry = self._client.get(name_path(self.name))
         return entry.meta if entry else None
 
+    async def get_async(self) -> Meta | None:
+        """Like `get`, for asyncio."""
+        entry = await self._client._run_async(self._client.get_steps(name_path(self.name)))
+        return entry.meta if entry else None
+
     def update(
         self,
         change: Callable[[dict[str, Any]], Meta],
@@ -54,6 +60,21 @@ class Config:
         after each conflict, but at most one of its results is written. Raises `NotApplied` after
         `timeout` seconds, and `OutcomeUnknown` if the write may have been applied.
         """
+        return run(self._update(change, default, timeout))
+
+    async def update_async(
+        self,
+        change: Callable[[dict[str, Any]], Meta],
+        *,
+        default: Meta | None = None,
+        timeout: float = 10.0,
+    ) -> Meta:
+        """Like `update`, for asyncio. After a cancellation, the outcome is unknown."""
+        return await self._client._run_async(self._update(change, default, timeout))
+
+    def _update(
+        self, change: Callable[[dict[str, Any]], Meta], default: Meta | None, timeout: float
+    ) -> Steps[Meta]:
         if self._client.mode != "cp":
             raise ValueError("compare-and-set is not atomic in 'ap': use a client with mode='cp'")
 
@@ -61,31 +82,31 @@ class Config:
         backoff = BACKOFF_MIN
         while True:
             try:
-                entry = self._read(deadline)
+                entry = yield from self._read(deadline)
             except Error as error:
-                self._back_off_or_raise(error, backoff, deadline)
+                yield from self._back_off_or_raise(error, backoff, deadline)
             else:
                 # `change` may modify its argument. Its own errors must not cause a retry.
                 current = entry.meta if entry else default or {}
                 value = change(copy.deepcopy(dict(current)))
                 try:
-                    return self._write(entry, value, deadline).meta
+                    return (yield from self._write(entry, value, deadline)).meta
                 except Error as error:
-                    self._back_off_or_raise(error, backoff, deadline)
+                    yield from self._back_off_or_raise(error, backoff, deadline)
             backoff = min(2 * backoff, BACKOFF_MAX)
 
     def watch(self) -> ConfigWatch:
         """Returns a local copy of the value that stays current."""
         return ConfigWatch(View(self._client, [("name", self.name)]))
 
-    def _read(self, deadline: float) -> Entry | None:
-        entry = self._client.get(name_path(self.name), timeout=deadline - time.monotonic())
+    def _read(self, deadline: float) -> Steps[Entry | None]:
+        entry = yield from self._client.get_steps(name_path(self.name), deadline - time.monotonic())
         if entry and entry.lease:
             title = f"{entry.owner!r} holds the name {self.name!r} with a lease."
             raise Incompatible("name_leased", title, "Use another name for the configuration.")
         return entry
 
-    def _write(self, entry: Entry | None, value: Meta, deadline: float) -> Entry:
+    def _write(self, entry: Entry | None, value: Meta, deadline: float) -> Steps[Entry]:
         """Writes the value if the registry still has `entry`, or still has no entry."""
         if not isinstance(value, Mapping):
             raise TypeError(f"the function must return the new dictionary, not {type(value)}")
@@ -99,9 +120,10 @@ class Config:
             if_match=entry.revision if entry else None,
             if_absent=not entry,
         )
-        return self._client.call(request, Entry.read, deadline - time.monotonic())
+        reply = yield from self._client.call_steps(request, Entry.read, deadline - time.monotonic())
+        return reply.get()
 
-    def _back_off_or_raise(self, error: Error, backoff: float, deadline: float) -> None:
+    def _back_off_or_raise(self, error: Error, backoff: float, deadline: float) -> Steps[None]:
         # After an unknown outcome, another attempt could apply the function to its own result.
         if error.outcome == "unknown":
             raise error
@@ -115,7 +137,7 @@ class Config:
 
         if not is_conflict:
             log(logging.WARNING, f"{self!r} is retrying an update: {error}")
-        time.sleep(random.uniform(0, backoff))
+        yield from sleep(random.uniform(0, backoff))
 
 
 class ConfigWatch:

@@ -61,9 +61,18 @@ class Group:
 
     def members(self) -> Listing:
         """Returns all members, in byte order. In `ap`, some may be missing unless `is_sure`."""
-        pages = Pages(self._client, f"groups/{segment(self.name)}/members?", "members")
+        pages = self._pages()
         members = list(pages)
         return Listing(members, pages.is_sure)
+
+    async def members_async(self) -> Listing:
+        """Like `members`, for asyncio."""
+        pages = self._pages()
+        members = [member async for member in pages]
+        return Listing(members, pages.is_sure)
+
+    def _pages(self) -> Pages:
+        return Pages(self._client, f"groups/{segment(self.name)}/members?", "members")
 
     def watch(self) -> View:
         """Returns a view that yields the current members, and the newest list after changes."""

@@ -1,7 +1,7 @@
 """Code that waits for sockets and timers, without deciding how to wait.
 
 *Steps* are a generator that never blocks, and instead yields a `Wait`. It calls other steps with
-`yield from`. A driver such as `run` does the waiting, and `Race` runs several steps in one thread.
+`yield from`. A *driver*, which is `run` or `aio.Driver`, does the waiting. `Race` combines steps.
 
 - Steps may be resumed early, so they check their condition again after each `Wait`.
 - A driver closes the steps that it abandons, which raises `GeneratorExit` at their `yield`.
@@ -47,6 +47,19 @@ class Wait(NamedTuple):
         for descriptor in self.writable:
             poll.register(descriptor, select.POLLOUT)
         return bool(poll.poll(1000 * timeout))
+
+
+class Turn(Wait):
+    """Precedes a request, so that a driver can limit their number. The driver raises `NoTurn` at
+    the `yield` if it has no room by `until`."""
+
+    def block(self) -> bool:
+        # The application's threads limit themselves.
+        return False
+
+
+class NoTurn(Exception):
+    """The driver had no room for a request in time."""
 
 
 Steps = Generator[Wait, None, T]

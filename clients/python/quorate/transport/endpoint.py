@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 import threading
@@ -55,6 +56,8 @@ class Endpoint:
         self.health = Health.SURE
         #: True if a release has timed out at this server, and it has not responded since.
         self.is_silent = False
+        #: The start of the first attempt that its caller has abandoned since the last response.
+        self.unanswered_since = math.inf
         #: The threads of releases that did not wait for this server because it was silent.
         self.unawaited: list[threading.Thread] = []
 
@@ -104,6 +107,7 @@ class Endpoint:
             reader = ResponseReader(sock, deadline)
             status, headers = yield from reader.read_head()
             self.is_silent = False
+            self.unanswered_since = math.inf
 
             # A stream keeps its connection, which never returns to the pool.
             if is_stream and status == 200:

@@ -95,6 +95,15 @@ class Endpoints:
         for host in self.hosts:
             host.has_failed |= host.origin is endpoint.origin
 
+    def mark_abandoned(self, endpoint: Endpoint, began: float, patience: float) -> None:
+        """Records that a caller has stopped waiting for an attempt. Such attempts add up, or
+        callers that cancel early would never leave a silent server."""
+        since = endpoint.unanswered_since = min(endpoint.unanswered_since, began)
+        if time.monotonic() - since >= patience:
+            endpoint.unanswered_since = math.inf
+            endpoint.close_idle()
+            self.mark_failed(endpoint)
+
     def attempt_deadline(self, deadline: float) -> float:
         """Returns the deadline for one attempt, which leaves time to try another server."""
         left = deadline - time.monotonic()

@@ -18,7 +18,7 @@ from typing import Any, Callable, TypeVar
 from ..entries import Entry, Token
 from ..errors import Error, NoAnswer, NotApplied, Refused
 from ..runtime.clock import now
-from ..runtime.steps import Race, Steps, run, sleep
+from ..runtime.steps import NoTurn, Race, Steps, Turn, run, sleep
 from .connection import TransportError
 from .endpoint import Endpoint
 from .endpoints import Endpoints
@@ -66,12 +66,22 @@ class Transport:
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Reply[T]:
         """Like `call`, but includes the send time, and returns a rejection without raising."""
-        return run(self._call(request, read, timeout))
+        return run(self.call_steps(request, read, timeout))
 
-    def _call(
+    def call_steps(
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Steps[Reply[T]]:
-        deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
+        """The steps of `call_timed`, for either driver."""
+        timeout = min(self.timeout, math.inf if timeout is None else timeout)
+        deadline = time.monotonic() + timeout
+        try:
+            # A write that begins just before its deadline would get an unknown outcome.
+            yield Turn(deadline - timeout / 10)
+        except NoTurn:
+            kind = NoAnswer if request.method == "GET" else NotApplied
+            detail = "The request waited behind this client's other calls: make fewer at a time."
+            raise kind("timed_out", TITLES["timed_out"], detail, retryable=True) from None
+
         reply = yield from self._send_with_failover(request, read, deadline)
         if reply.health is Health.SURE:
             return reply
@@ -104,8 +114,11 @@ class Transport:
 
     def get(self, path: str, timeout: float | None = None) -> Entry | None:
         """Returns the entry at a path, if there is one."""
+        return run(self.get_steps(path, timeout))
+
+    def get_steps(self, path: str, timeout: float | None = None) -> Steps[Entry | None]:
         try:
-            return self.call(Request("GET", path), Entry.read, timeout)
+            return (yield from self.call_steps(Request("GET", path), Entry.read, timeout)).get()
         except Refused as error:
             if error.code == "not_found":
                 return None
@@ -115,8 +128,14 @@ class Transport:
         self, path: str, token: Token, timeout: float | None = None, fence: Fence | None = None
     ) -> bool:
         """Deletes the entry at a path. Returns false if it was already gone."""
+        return run(self.end_steps(path, token, timeout, fence))
+
+    def end_steps(
+        self, path: str, token: Token, timeout: float | None = None, fence: Fence | None = None
+    ) -> Steps[bool]:
         request = Request("DELETE", f"{path}?token={token}", fence=fence)
-        return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
+        reply = yield from self.call_steps(request, lambda body: body["ended"], timeout)
+        return bool(reply.get() == "now")
 
     def is_transient(self, error: Error) -> bool:
         """Returns true if a later attempt may succeed, if necessary with a new lease."""
@@ -158,6 +177,9 @@ class Transport:
                     failure = error_without_response(request, broken, server.name)
                 except Error as error:
                     failure = error
+                except GeneratorExit:
+                    self.endpoints.mark_abandoned(server, began, self.timeout / 2)
+                    raise
 
                 longest_attempt = max(longest_attempt, time.monotonic() - began)
                 pause = attempts.retry_after(server, failure)
@@ -221,7 +243,7 @@ class Transport:
                 if fence:
                     fence.raise_to(stale.epoch)
             except BaseException as error:
-                # An exception from a signal handler abandons the attempt too.
+                # A cancellation or an exception from a signal handler abandons the attempt too.
                 if fence and not isinstance(error, NotApplied):
                     fence.abandon(epoch, request.resource)
                 raise
