@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+
 
 def encode(body: Mapping[str, Any]) -> bytes:
     """Encodes compact JSON, so that metadata at the size limit can be read and written back."""
-    text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
-    return text.encode(errors="backslashreplace")
+    return _ENCODER.encode(body).encode(errors="backslashreplace")
 
 
 def segment(text: str) -> str:

@@ -102,7 +102,9 @@ class Event:
 def copy_meta(meta: Meta | None) -> Meta:
     """Returns a deep copy that the caller cannot change. Raises `TypeError` unless it is JSON, and
     `ValueError` if two keys, such as 1 and "1", become the same string."""
-    copy: Meta = json.loads(encode(dict(meta or {})), object_pairs_hook=_reject_duplicates)
+    if not meta:
+        return {}
+    copy: Meta = json.loads(encode(dict(meta)), object_pairs_hook=_reject_duplicates)
     return copy
 
 

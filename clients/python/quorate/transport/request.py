@@ -50,7 +50,7 @@ class Request(NamedTuple):
         if self.is_hedged:
             return True
 
-        query = parse_qs(self.path.partition("?")[2]).keys()
+        query = parse_qs(self.path.partition("?")[2]) if "?" in self.path else {}
         if self.method == "DELETE":
             # Neither a fencing token nor the id of a holder's lease is ever used again.
             is_revocation = self.path.startswith("leases/")
