@@ -4,6 +4,9 @@ import asyncio
 import json
 import signal
 import socket
+import ssl
+import subprocess
+import tempfile
 import threading
 import time
 from unittest import mock
@@ -13,7 +16,7 @@ from quorate.aio import Driver
 from quorate.transport.fence import Fence
 from quorate.transport.request import Request
 
-from .servers import SOON, ClusterTest, Server, WaitingTest
+from .servers import SOON, ClusterTest, Server, WaitingTest, responds
 from .test_failover import ENTRY, GOOD, is_silent
 from .test_signals import TimeLimit
 from .test_slow_servers import JOIN
@@ -70,6 +73,22 @@ class TransportTest(WaitingTest):
         with self.assertRaises(quorate.OutcomeUnknown) as caught:
             self.register(client, meta={"large": "x" * 8_000_000})
         self.assertEqual(caught.exception.code, "timed_out")
+
+    def test_large_bodies_pass_through_tls_in_both_directions(self):
+        meta = {"large": "x" * 6_000_000}
+        server = self.closing(Server(responds(200, json.dumps({**ENTRY, "meta": meta}))))
+        server.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        with tempfile.TemporaryDirectory() as directory:
+            command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+            command += " -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -out cert -keyout key"
+            subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+            server.tls.load_cert_chain(f"{directory}/cert", f"{directory}/key")
+            url = server.url.replace("http", "https")
+            client = quorate.Client(url, tls_roots=f"{directory}/cert", timeout=SOON)
+
+            self.assertTrue(self.register(client, meta=meta).meta == meta)
+            self.assertTrue(meta["large"] in server.requests[0])
+            self.assertTrue(self.whereis(client).meta == meta)
 
     def test_each_framing_is_read_in_any_pieces_and_only_a_complete_one_keeps_its_connection(self):
         framings = {
@@ -178,8 +197,8 @@ class AwaitedTransportTest(TransportTest):
 
     @mock.patch("quorate.aio.driver.CALLS_MAX", 2)
     def test_further_calls_wait_for_a_turn_until_their_deadline_and_lose_none(self):
-        responds = threading.Event()
-        client = self.client(lambda connection: responds.wait(SOON) and GOOD(connection))
+        may_respond = threading.Event()
+        client = self.client(lambda connection: may_respond.wait(SOON) and GOOD(connection))
 
         async def crowd():
             calls = [asyncio.ensure_future(client.whereis_async("x")) for _ in range(20)]
@@ -187,11 +206,11 @@ class AwaitedTransportTest(TransportTest):
             with self.assertRaisesRegex(quorate.NotApplied, "other calls"):
                 await client.register_async("x", "a", timeout=0.2)
 
-            # These cancellations hit running calls, and waiters that are about to get their turns.
-            for call in calls[:6]:
-                call.cancel()
+            # These cancellations hit running calls, and a waiter that has just got its turn.
+            for index in [0, 2, 1, 3, 4, 5]:
+                calls[index].cancel()
                 await asyncio.sleep(0)
-            responds.set()
+            may_respond.set()
             await asyncio.gather(*calls[6:])
 
         asyncio.run(crowd())
