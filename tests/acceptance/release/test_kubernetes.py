@@ -53,12 +53,19 @@ class Lifecycle(unittest.TestCase):
     def cluster(self, *command):
         return kubectl(*IN_POD, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
 
+    def status(self):
+        """Returns the cluster's status. A note on standard error may come before or after it."""
+        output = self.cluster("--json")
+        statuses = [line for line in output.splitlines() if line.startswith("{")]
+        self.assertEqual(len(statuses), 1, output)
+        return json.loads(statuses[0])
+
     def wait_for_voters(self, count):
         """Waits until `count` pods are ready and are voters. Returns their node ids by name."""
 
         def voters():
             run("timeout", "20", self.manifests / "rollout")
-            nodes = json.loads(self.cluster("--json"))["nodes"]
+            nodes = self.status()["nodes"]
             healthy = [node for node in nodes if node["role"] != "learner" and node["state"] in ("me", "alive")]
             return len(nodes) == len(healthy) == count and {node["name"]: node["id"] for node in nodes}
 
@@ -168,7 +175,7 @@ class Lifecycle(unittest.TestCase):
         self.apply()
         self.wait_for_voters(3)
         self.check_network_policy()
-        cluster = json.loads(self.cluster("--json"))["cluster"]
+        cluster = self.status()["cluster"]
         endpoints = {mode: f"https://quorate-{mode}:7401" for mode in ("cp", "ap")}
 
         # The load's access token is not in the Secret, so every new pod and restore has to get it from the cluster.
