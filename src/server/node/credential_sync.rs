@@ -370,7 +370,13 @@ impl CredentialSync {
         };
         let generation = written?;
 
+        // An inquiry can fail early. Waiting on ensures that a paused node no longer trusts its
+        // copy by the time of the response.
+        let distrusted_at = deadline.min(Instant::now() + CONFIRM_TIMEOUT);
         let unconfirmed = unconfirmed(&self.confirm(generation, false, deadline).await, generation);
+        if !unconfirmed.is_empty() {
+            sleep_until(distrusted_at).await;
+        }
         Ok(Ok(CredentialChangeBody { tokens: planned.tokens, unconfirmed }))
     }
 

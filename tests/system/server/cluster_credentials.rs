@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Output};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_referee::internals::systems::NodeDisk;
 use quorate_server::{Rights, TokenHash, create_credential};
@@ -389,12 +389,15 @@ fn a_server_that_resumes_does_not_accept_a_token_that_was_revoked_during_its_pau
     // The server begins to watch for pauses at its next comparison.
     std::thread::sleep(Duration::from_millis(1_500));
     signal("-STOP");
+    let began = Instant::now();
     assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
+    let waited = began.elapsed();
     let waiting = [(); 20].map(|()| cluster.send(2, &leaked, AP, "").unwrap());
     signal("-CONT");
 
     for mut socket in waiting {
-        assert!([401, 503].contains(&read_status(&mut socket)));
+        let status = read_status(&mut socket);
+        assert!([401, 503].contains(&status), "{status}, after a revocation of {waited:?}");
     }
     cluster.expect_safe_start(2, &cluster.admin, &leaked);
 }
