@@ -1,6 +1,8 @@
 //! The admin's routes under `/v1/credentials`. Like a change of the membership, a change of the
 //! credentials has to be sent to the leader (protocol T16).
 
+use std::time::Duration;
+
 use quorate_api::{
     AddTokensBody, Code, CredentialChangeBody, CredentialListBody, FailureOutcome, NewTokenBody,
     Permissions,
@@ -26,6 +28,11 @@ const TOKEN_ID: Param =
 /// Maximum number of access tokens in one request.
 const TOKENS_LEN_MAX: usize = 1_000;
 
+/// A change waits 3 s for a paused server, which by then no longer trusts its copy (protocol T16).
+const CHANGE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
+const CHANGE_TIMEOUT: Param =
+    TIMEOUT.with_description("The request's timeout in milliseconds, 15,000 by default.");
+
 pub fn routes() -> Vec<Route> {
     let change = |route: Route| {
         let rejections = [Code::NotLeader, Code::CredentialRejected, Code::NotFound];
@@ -41,7 +48,7 @@ pub fn routes() -> Vec<Route> {
                 "list_credentials",
                 "Lists the cluster's credentials. For admins.",
             )
-            .params(&[TIMEOUT])
+            .params(&[CHANGE_TIMEOUT])
             .json_response::<CredentialListBody>(200, "All credentials.")
             .problems(&[NODE_FAILURES]),
         change(
@@ -52,7 +59,7 @@ pub fn routes() -> Vec<Route> {
                     "Creates or imports up to 1,000 access tokens. For admins.",
                 )
                 .description("From its first credential on, a cluster requires access tokens.")
-                .params(&[TIMEOUT])
+                .params(&[CHANGE_TIMEOUT])
                 .body::<AddTokensBody>(),
         ),
         change(
@@ -62,7 +69,7 @@ pub fn routes() -> Vec<Route> {
                     "update_credential",
                     "Replaces the permissions of a credential. For admins.",
                 )
-                .params(&[CREDENTIAL, TIMEOUT])
+                .params(&[CREDENTIAL, CHANGE_TIMEOUT])
                 .body::<Permissions>(),
         ),
         change(
@@ -72,7 +79,7 @@ pub fn routes() -> Vec<Route> {
                     "revoke_credential",
                     "Deletes a credential, and revokes all its access tokens. For admins.",
                 )
-                .params(&[CREDENTIAL, TIMEOUT]),
+                .params(&[CREDENTIAL, CHANGE_TIMEOUT]),
         ),
         change(
             Route::delete("/v1/credentials/{credential}/tokens/{id}", revoke_token)
@@ -81,7 +88,7 @@ pub fn routes() -> Vec<Route> {
                     "revoke_access_token",
                     "Revokes one access token. For admins.",
                 )
-                .params(&[CREDENTIAL, TOKEN_ID, TIMEOUT]),
+                .params(&[CREDENTIAL, TOKEN_ID, CHANGE_TIMEOUT]),
         ),
     ]
 }
@@ -149,7 +156,7 @@ async fn revoke_token(request: HttpRequest) -> HandlerResult {
 /// Returns the deadline of a change. The service checks the permission too, but a client without it
 /// must not use memory for a body.
 fn deadline_of_admin(request: &HttpRequest) -> Result<Instant, RequestError> {
-    let deadline = request.deadline()?;
+    let deadline = request.params()?.deadline_or(CHANGE_TIMEOUT_DEFAULT)?;
     request.caller().check_admin("change credentials")?;
     Ok(deadline)
 }

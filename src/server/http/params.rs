@@ -333,7 +333,12 @@ impl<'q> Params<'q> {
     /// Removes `timeout_ms`, and returns the deadline counted from now. A second call would find no
     /// parameter, and use the default timeout.
     pub fn deadline(&mut self) -> Result<Instant, RequestError> {
-        Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
+        self.deadline_or(TIMEOUT_DEFAULT)
+    }
+
+    /// Reads the deadline of a route that has its own default timeout.
+    pub fn deadline_or(&mut self, default: Duration) -> Result<Instant, RequestError> {
+        Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(default, Duration::from_millis))
     }
 
     /// Reads the [`WRITE_OPTIONS`], and [`RESERVE`] and [`KEEP_META`] if the route has them.

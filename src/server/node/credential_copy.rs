@@ -102,6 +102,12 @@ impl CredentialCopy {
         self.files.initial.as_ref().map(|file| file.load().clone()).unwrap_or_default()
     }
 
+    /// Waits until there are initial credentials. Their file may be empty at the start.
+    pub async fn wait_for_initial(&self) {
+        let Some(file) = &self.files.initial else { return std::future::pending().await };
+        file.withdrawn(|current| current.tokens.is_empty()).await;
+    }
+
     /// Puts these credentials into effect, unless the copy is as new.
     pub fn adopt(&self, cluster: Arc<ClusterCredentials>) {
         let doubts = self.lock_doubts();

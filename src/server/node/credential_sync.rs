@@ -234,6 +234,8 @@ impl CredentialSync {
 
     /// Gives a cluster without credentials the initial ones.
     async fn import_initial(self: &Arc<Self>) {
+        self.copy.wait_for_initial().await;
+
         let mut last_rejection = None;
         while self.copy.generation() == 0 && !self.copy.initial().tokens.is_empty() {
             if self.may_have_credentials() {

@@ -183,7 +183,8 @@ impl Credentials {
         let Some(known) = caller.token().and_then(|hash| self.tokens.get(hash)) else {
             return false;
         };
-        known.has_terms_of(caller) && known.expires_at().is_none_or(|at| at > self.now())
+        let has_expired = known.expires_at().is_some_and(|at| at <= self.now());
+        known.has_terms_of(caller) && !has_expired && !self.was_paused()
     }
 
     /// Returns the latest use of each access token that this server has seen since its start.
@@ -366,6 +367,17 @@ mod tests {
         assert_ne!(digest(&one, 1), digest(&other, 1));
         assert_ne!(digest(&one, 1), digest(&one.replace("team/", "other/"), 1));
         assert_ne!(digest(&one, 1), digest(&one, 2));
+    }
+
+    #[test]
+    fn t16_a_request_that_a_pause_has_interrupted_is_no_longer_accepted() {
+        let team = create_credential(&rights("team", "team/"));
+        let credentials = Credentials::parse(&team.line).unwrap();
+        let caller = credentials.find(team.token.as_bytes()).unwrap();
+        assert!(credentials.still_accepts(caller));
+
+        credentials.trusted_until_ms.store(0, Ordering::Relaxed);
+        assert!(!credentials.still_accepts(caller));
     }
 
     #[test]

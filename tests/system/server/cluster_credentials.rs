@@ -380,6 +380,7 @@ fn a_cluster_takes_ten_thousand_access_tokens_and_no_more() {
 fn a_server_that_resumes_does_not_accept_a_token_that_was_revoked_during_its_pause() {
     let cluster = Secured::with_initial_admin(unstarted(3));
     let leaked = cluster.create("team --write team/");
+    cluster.create("other --write other/");
     cluster.lead_from_first();
     let signal = |name: &str| {
         let sent = Command::new("kill").args([name, &cluster.nodes.pid(2).to_string()]).status();
@@ -390,8 +391,14 @@ fn a_server_that_resumes_does_not_accept_a_token_that_was_revoked_during_its_pau
     std::thread::sleep(Duration::from_millis(1_500));
     signal("-STOP");
     let began = Instant::now();
-    assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
-    let waited = began.elapsed();
+    let mut over_http =
+        cluster.send(0, &cluster.admin, "DELETE /v1/credentials/other", "").unwrap();
+    let waited = std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(cluster.run("credential revoke team").status.code(), Some(1)));
+        assert_eq!(read_status(&mut over_http), 200);
+        assert!(began.elapsed() >= Duration::from_secs(3), "the default timeout ends the wait");
+        began.elapsed()
+    });
     let waiting = [(); 20].map(|()| cluster.send(2, &leaked, AP, "").unwrap());
     signal("-CONT");
 
@@ -416,6 +423,28 @@ fn the_initial_credentials_of_one_follower_protect_all_servers() {
 
     until("all servers are closed", || cluster.statuses("none", AP) == [401; 3]);
     assert_eq!(cluster.statuses(&admin, AP), [200; 3]);
+}
+
+#[test]
+fn initial_credentials_that_are_written_after_the_start_are_imported() {
+    let mut nodes = unstarted(1);
+    let file = nodes.dir.path().join("credentials");
+    fs::write(&file, "").unwrap();
+    nodes.extra.push(format!("--initial-credentials={}", file.display()));
+    nodes.restart(0);
+
+    let (admin, line) = line("admin", true);
+    let cluster = Secured { nodes, admin };
+    until("the server has started without access tokens", || {
+        let mut response = String::new();
+        let socket = cluster.send(0, &cluster.admin, AP, "");
+        socket.is_some_and(|mut it| it.read_to_string(&mut response).is_ok())
+            && response.contains("has none yet")
+    });
+
+    fs::write(&file, line).unwrap();
+    until("the server has read the file", || cluster.status(0, &cluster.admin, AP) == 200);
+    until("the admin is imported", || cluster.list()["credentials"][0]["name"] == "admin");
 }
 
 #[test]
