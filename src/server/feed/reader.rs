@@ -5,9 +5,9 @@
 //! - It skips events that its filter does not want. Writers record the first wanted event in the
 //!   reader's [`ReaderSignal`]. If the reader is at 10, events up to 19 are published, and the
 //!   signal says 17, then the reader jumps to 17, and reads 17 to 19.
-//! - It pauses between wakeups, so that events accumulate and are sent in one write. The pause is 5
-//!   ms on a quiet server or for a lone reader, and grows to 50 ms if hundreds of readers want the
-//!   same events of a busy server.
+//! - It pauses between wakeups, so that events accumulate and are sent in one write. A few
+//!   readers of a quiet server have no pause. It grows to 50 ms if hundreds of readers want the same
+//!   events of a busy server.
 //! - It shares the encoding of an event with the other readers that want all of its changes.
 //! - It measures the watch's *lag*, the age of the oldest event that has yet to be sent.
 
@@ -27,7 +27,12 @@ use crate::registry::{EncodedMessage, WatchItem, WatchLag};
 /// The pause after a wakeup, for each reader that the same event has woken. Wakeups take CPU time
 /// from the writers, so many readers must wake less often.
 const PAUSE_PER_READER: Duration = Duration::from_micros(150);
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The longest pause on a quiet server, and the shortest one on a busy server.
+const PAUSE_SHORT: Duration = Duration::from_millis(5);
+/// A shorter pause is left out, because the timer would round it up to this time.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+/// A server is busy if one wakeup finds this many events in the whole feed.
+const BUSY_EVENTS_MIN: u64 = 8;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum bytes of events per read. A stalled reader keeps these events in memory after the
 /// history has dropped them.
@@ -56,14 +61,17 @@ impl Wakeup {
     /// Returns the earliest time of the following wakeup, for a reader that has moved on to the
     /// event `next`.
     fn pause_ends(&self, next: u64) -> Instant {
-        // If the wakeup found only one event in the whole feed, the server is quiet. A long pause
-        // would then delay the following event without saving a write.
-        if next <= self.next + 1 {
-            return self.at + PAUSE_MIN;
-        }
-
         let fan_out = u32::try_from(self.fan_out).unwrap_or(u32::MAX);
-        self.at + PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX)
+        let shared = PAUSE_PER_READER.saturating_mul(fan_out);
+
+        let pause = match next.saturating_sub(self.next) {
+            BUSY_EVENTS_MIN.. => shared.clamp(PAUSE_SHORT, PAUSE_MAX),
+            _ if shared < TIMER_RESOLUTION => Duration::ZERO,
+            // After a single event, a long pause would delay the next one without saving a write.
+            ..=1 => shared.min(PAUSE_SHORT),
+            _ => shared.min(PAUSE_MAX),
+        };
+        self.at + pause
     }
 }
 

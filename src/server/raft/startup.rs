@@ -282,6 +282,7 @@ fn build_parts(
         raft: raft.clone(),
         leadership: leadership.clone(),
         forwarder,
+        pool: handles.pool.clone(),
         view: view.clone(),
         log: log.clone(),
         timing: config.timing,

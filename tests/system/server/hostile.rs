@@ -363,7 +363,11 @@ async fn respond(mut connection: Connection, purpose: Purpose, heard: Payloads, 
             }
             Ok(RaftRequest::Append(_) | RaftRequest::Heartbeat(..)) => {
                 RaftResponse::Append(match rng.random_range(0..4) {
-                    0 => AppendResponse::Conflict,
+                    0 if rng.random() => AppendResponse::Conflict(None),
+                    0 => {
+                        let entry = LogId::new_term_index(number(&mut rng), number(&mut rng));
+                        AppendResponse::Conflict(Some(vec![entry]))
+                    }
                     1 => AppendResponse::HigherVote(vote),
                     _ => AppendResponse::Success,
                 })

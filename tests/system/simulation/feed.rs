@@ -30,8 +30,8 @@ async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_ba
     let feed = Feed::of_events(100, usize::MAX);
     let watch = |name: &str| feed.reader(&Filter { names: vec![text(name)], ..Filter::default() });
 
-    for (key, readers, busy_pause_ms) in
-        [("popular", 1_000, 50), ("known", 100, 15), ("rare", 1, 5)]
+    for (key, readers, [after_one_ms, after_few_ms, after_many_ms]) in
+        [("popular", 1_000, [5, 50, 50]), ("known", 100, [5, 15, 15]), ("rare", 1, [0, 0, 5])]
     {
         let mut readers = (0..readers).map(|_| watch(key)).collect::<Vec<_>>();
         let reader = &mut readers[0];
@@ -40,7 +40,9 @@ async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_ba
         assert_eq!(reader.read(100).unwrap().len(), 1);
 
         // The pause is short after a lone event, and depends on the readers after several events.
-        for (pause_ms, events) in [(5, 3), (busy_pause_ms, 2), (busy_pause_ms, 1), (5, 1)] {
+        for (pause_ms, events) in
+            [(after_one_ms, 3), (after_few_ms, 8), (after_many_ms, 1), (after_one_ms, 1)]
+        {
             let began = Instant::now();
             (0..events).for_each(|_| publish(&feed, key));
             reader.changed().await;

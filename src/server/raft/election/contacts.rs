@@ -15,7 +15,7 @@
 //! with one write. Finally, it lets a candidate withdraw its pre-vote requests in favour of another
 //! candidate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{MutexGuard, RwLock};
 use std::time::Duration;
@@ -206,6 +206,13 @@ impl Contacts {
     pub(super) fn follower_silence(&self, peer: NodeId) -> Duration {
         let followed_ms = self.state().followed_ms.get(&peer).copied();
         followed_ms.map_or(Duration::MAX, |then_ms| self.elapsed_since(then_ms))
+    }
+
+    /// Returns the peers that have acknowledged this node as their leader within this time.
+    pub(super) fn followers_within(&self, time: Duration) -> BTreeSet<NodeId> {
+        let state = self.state();
+        let recent = state.followed_ms.iter().filter(|(_, ms)| self.elapsed_since(**ms) < time);
+        recent.map(|(peer, _)| *peer).collect()
     }
 
     /// Returns the disk stalls of the followers that have responded within this time, and of those

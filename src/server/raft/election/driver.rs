@@ -169,6 +169,7 @@ impl Elector {
         let mut probes = FuturesUnordered::new();
         let mut input = ElectionInput::Tick;
         let mut was_leading = false;
+        let mut responding = BTreeSet::new();
 
         loop {
             // This loop runs at least once for each heartbeat, so it also takes the samples that
@@ -179,6 +180,14 @@ impl Elector {
             if is_leading {
                 let is_new_leader = !was_leading;
                 self.health.measure_voters(is_new_leader);
+
+                // openraft pauses for ever longer after it has failed to reach a follower, even
+                // once that follower responds to heartbeats again.
+                let now_responding = self.contacts.followers_within(2 * self.timing.heartbeat);
+                if !now_responding.is_subset(&responding) {
+                    raft.trigger().reset_backoff(&now_responding - &responding).await?;
+                }
+                responding = now_responding;
             } else {
                 leadership.forget_disk_lags();
             }

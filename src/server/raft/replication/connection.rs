@@ -257,6 +257,11 @@ impl PeerConnection {
         self.begin_dial();
     }
 
+    /// Returns the number of requests on the open connection that have no response yet.
+    pub fn outstanding(&self) -> u32 {
+        if self.connection.is_some() { self.outstanding } else { 0 }
+    }
+
     /// Returns whether there is neither a connection nor a dial.
     pub fn is_closed(&self) -> bool {
         self.connection.is_none() && self.dialling.is_empty()

@@ -92,11 +92,12 @@ impl From<VoteRequest<TypeConfig>> for Candidacy {
 }
 
 /// The response to AppendEntries. A follower accepts all entries of a request or none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendResponse {
     Success,
-    /// The follower does not have the entry before the first one.
-    Conflict,
+    /// The follower does not have the entry before the first one. Its hint has a few entries of its
+    /// log, which spare the leader a binary search for the last entry that both have.
+    Conflict(Option<Vec<LogId>>),
     HigherVote(Vote),
 }
 
@@ -104,8 +105,9 @@ impl From<AppendResult<TypeConfig>> for AppendResponse {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(_) => Self::Success,
-            // The wire format has no hint, so the leader finds the common entry by binary search.
-            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::Conflict { log_id: _, hint }) => {
+                Self::Conflict(hint.map(|hint| hint.log_ids))
+            }
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
         }
     }
@@ -177,6 +179,7 @@ enum RequestHead {
 #[derive(Serialize, Deserialize)]
 enum ResponseRecord {
     Appended,
+    /// A list of [`HintRecord`]s may follow, which servers of version 3 ignore.
     Conflict,
     HigherVote(#[serde(with = "as_record")] Vote),
     Voted {
@@ -209,6 +212,9 @@ enum ResponseRecord {
     /// One of the other records follows.
     Capacity(DiskCapacity),
 }
+
+#[derive(Serialize, Deserialize)]
+struct HintRecord(#[serde(with = "as_record")] LogId);
 
 pub fn encode_heartbeat(
     request: &AppendEntriesRequest<TypeConfig>,
@@ -292,7 +298,11 @@ pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
 pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
     encode(&match *response {
         RaftResponse::Append(AppendResponse::Success) => ResponseRecord::Appended,
-        RaftResponse::Append(AppendResponse::Conflict) => ResponseRecord::Conflict,
+        RaftResponse::Append(AppendResponse::Conflict(None)) => ResponseRecord::Conflict,
+        RaftResponse::Append(AppendResponse::Conflict(Some(ref hint))) => {
+            let hint = Vec::from_iter(hint.iter().copied().map(HintRecord));
+            return encode(&(ResponseRecord::Conflict, hint));
+        }
         RaftResponse::Append(AppendResponse::HigherVote(vote)) => ResponseRecord::HigherVote(vote),
         RaftResponse::Vote(VoteResponse { vote, vote_granted, last_log_id }) => {
             ResponseRecord::Voted { vote, is_granted: vote_granted, last: last_log_id }
@@ -325,6 +335,11 @@ pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
             let response = to_response(postcard::from_bytes(rest).map_err(unreadable)?)?;
             Ok(RaftResponse::WithCapacity(capacity, Box::new(response)))
         }
+        (ResponseRecord::Conflict, rest @ [_, ..]) => {
+            let hint = postcard::from_bytes::<Vec<HintRecord>>(rest).map_err(unreadable)?;
+            let hint = hint.into_iter().map(|HintRecord(entry)| entry).collect();
+            Ok(RaftResponse::Append(AppendResponse::Conflict(Some(hint))))
+        }
         (record, _) => to_response(record),
     }
 }
@@ -332,7 +347,7 @@ pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
 fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
     Ok(match record {
         ResponseRecord::Appended => RaftResponse::Append(AppendResponse::Success),
-        ResponseRecord::Conflict => RaftResponse::Append(AppendResponse::Conflict),
+        ResponseRecord::Conflict => RaftResponse::Append(AppendResponse::Conflict(None)),
         ResponseRecord::HigherVote(vote) => RaftResponse::Append(AppendResponse::HigherVote(vote)),
         ResponseRecord::Voted { vote, is_granted, last } => {
             RaftResponse::Vote(VoteResponse { vote, vote_granted: is_granted, last_log_id: last })

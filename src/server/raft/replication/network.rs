@@ -7,7 +7,7 @@
 //! | request                  | how it is sent                                    |
 //! |--------------------------|---------------------------------------------------|
 //! | vote, pre-vote, transfer | one at a time, over a connection from the pool    |
-//! | heartbeat                | likewise, over another connection                 |
+//! | heartbeat                | likewise, over another one, unless a read waits   |
 //! | log entries              | several in flight, through a [`Pipeline`]         |
 //! | snapshot                 | in pieces, of which only the last gets a response |
 //!
@@ -28,8 +28,8 @@ use openraft::OptionalSend;
 use openraft::errors::{ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
 use tokio::sync::watch;
@@ -148,6 +148,8 @@ impl NetworkFactory {
             acknowledged: self.acknowledged.entry(peer).or_default().clone(),
             slow_followers: self.slow_followers.clone(),
             election_timeout: self.election_timeout,
+            delayed_round: self.pool.delayed_round(),
+            overtaken: None,
         }
     }
 }
@@ -181,6 +183,10 @@ pub struct PeerClient {
     acknowledged: AcknowledgedEntry,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
+    /// See [`PeerPool::hurry_heartbeats`].
+    delayed_round: watch::Receiver<Option<Instant>>,
+    /// The previous heartbeat, if openraft has stopped waiting for its response.
+    overtaken: Option<SentAppend>,
 }
 
 impl Drop for PeerClient {
@@ -205,16 +211,53 @@ impl PeerClient {
         self.shared.call_election(&mut election, &request, vote, time_left).await
     }
 
-    /// Sends a heartbeat, and records what the response says about the peer's disk.
+    /// Sends a heartbeat, and waits for its response.
+    ///
+    /// openraft sends one heartbeat at a time, so a read would wait for the periodic one in flight,
+    /// which cannot confirm it. That heartbeat therefore fails early, and its response is recorded
+    /// while the next one is on its way (protocol C8).
     async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> AppendOutcome {
         let sent = self.check_and_describe(rpc)?;
-        let contacts = self.connection.contacts.clone();
-        let peer = self.connection.peer;
-        let request = message::encode_heartbeat(rpc, contacts.report());
+        let request = message::encode_heartbeat(rpc, self.connection.contacts.report());
+        let shared = self.shared.clone();
+        let (mut connection, time_left) = lock_within(&shared.heartbeat, option.hard_ttl()).await?;
 
-        let (mut connection, time_left) =
-            lock_within(&self.shared.heartbeat, option.hard_ttl()).await?;
-        let (response, stall_ms) = match connection.call(&request, &rpc.vote, time_left).await? {
+        // The peer must not seem silent, so two heartbeats in a row are never cut short.
+        if let Some(overtaken) = self.overtaken.take()
+            && connection.outstanding() == 1
+        {
+            let deadline = Instant::now() + time_left;
+            let time_left = || deadline.saturating_duration_since(Instant::now());
+            connection.send(&request, time_left()).await?;
+
+            // Only the later response counts for openraft.
+            if let Ok(response) = connection.receive(1, &overtaken.vote, time_left()).await {
+                let _ = self.handle_heartbeat_response(&overtaken, response);
+            }
+            let response = connection.receive(0, &rpc.vote, time_left()).await?;
+            return self.handle_heartbeat_response(&sent, response);
+        }
+
+        let is_alone = connection.outstanding() == 0 && !connection.is_closed();
+        let delays_round = |began: &Option<Instant>| *began > Some(sent.sent_at);
+        let response = tokio::select! {
+            biased;
+            response = connection.call(&request, &rpc.vote, time_left) => response?,
+            true = async { self.delayed_round.wait_for(delays_round).await.is_ok() }, if is_alone => {
+                self.overtaken = Some(sent);
+                return Err(network_error("a read needs a later heartbeat"));
+            }
+        };
+        self.handle_heartbeat_response(&sent, response)
+    }
+
+    /// Records what the response to a heartbeat says about the peer's disk and its distance.
+    fn handle_heartbeat_response(
+        &self,
+        sent: &SentAppend,
+        response: RaftResponse,
+    ) -> AppendOutcome {
+        let (response, stall_ms) = match response {
             // openraft uses a heartbeat response only as proof of its leadership.
             RaftResponse::Alive { stall_ms } => {
                 (RaftResponse::Append(AppendResponse::Success), stall_ms)
@@ -222,9 +265,9 @@ impl PeerClient {
             response => (response, 0),
         };
 
-        contacts.heard_stall(peer, Duration::from_millis(stall_ms));
+        self.connection.contacts.heard_stall(self.connection.peer, Duration::from_millis(stall_ms));
         self.shared.round_trip().record(sent.sent_at.elapsed());
-        self.handle_response(&sent, response)
+        self.handle_response(sent, response)
     }
 
     /// Checks a request, and returns the facts that are needed to interpret its response.
@@ -258,13 +301,13 @@ impl PeerClient {
             (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
 
             // The follower is behind, or has the entries of another leader.
-            (AppendResponse::Conflict, Some(log_id)) if !sent.is_previous_acknowledged => {
-                Err(AppendError::Conflict { log_id, hint: None })
+            (AppendResponse::Conflict(hint), Some(log_id)) if !sent.is_previous_acknowledged => {
+                Err(AppendError::Conflict { log_id, hint: hint.map(ConflictHint::new) })
             }
 
             // The follower lacks an entry that it has acknowledged, so it runs on an older copy of
             // its data directory (protocol T9).
-            (AppendResponse::Conflict, _) => {
+            (AppendResponse::Conflict(_), _) => {
                 self.connection.transport.reject(peer, &older_copy(peer));
                 return Err(network_error("the peer has lost log entries that it acknowledged"));
             }

@@ -40,6 +40,8 @@ pub struct PeerPool {
     /// Closes when openraft stops.
     running: watch::Receiver<()>,
     peers: std::sync::Mutex<BTreeMap<NodeId, Arc<SharedConnections>>>,
+    /// The beginning of the last quorum round that has waited behind a periodic heartbeat.
+    delayed_round: watch::Sender<Option<Instant>>,
 }
 
 impl PeerPool {
@@ -48,7 +50,22 @@ impl PeerPool {
         contacts: Arc<Contacts>,
         running: watch::Receiver<()>,
     ) -> Self {
-        Self { transport, contacts, running, peers: Default::default() }
+        Self {
+            transport,
+            contacts,
+            running,
+            peers: Default::default(),
+            delayed_round: Default::default(),
+        }
+    }
+
+    /// Lets the heartbeats of a quorum round overlap those that were sent before it `began`.
+    pub fn hurry_heartbeats(&self, began: Instant) {
+        self.delayed_round.send_replace(Some(began));
+    }
+
+    pub fn delayed_round(&self) -> watch::Receiver<Option<Instant>> {
+        self.delayed_round.subscribe()
     }
 
     /// Returns a connection that is neither open nor shared.

@@ -24,6 +24,8 @@ use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConf
 const TERMS_AHEAD_MAX: u64 = 1 << 40;
 /// The highest allowed log index, so that later indexes cannot overflow.
 const INDEX_MAX: u64 = 1 << 63;
+/// Maximum number of entries in the hint of a conflict. openraft sends up to 8.
+const HINT_LEN_MAX: usize = 64;
 
 /// This node's term, and the last entry that it knows to be committed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,7 +75,8 @@ pub fn check_response(
         RaftResponse::Vote(reply) => &mut reply.vote,
         RaftResponse::Snapshot(reply) => &mut reply.vote,
         RaftResponse::WithCapacity(_, response) => return check_response(response, peer, sent),
-        RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
+        RaftResponse::Append(AppendResponse::Conflict(Some(hint))) => return check_hint(hint),
+        RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict(None))
         | RaftResponse::Transfer(_)
         | RaftResponse::Alive { .. }
         | RaftResponse::Rejected(_) => return Ok(()),
@@ -89,6 +92,16 @@ pub fn check_response(
     }
 
     check_term_distance(term, own.term)
+}
+
+/// Checks that a conflict's hint has a few entries of a possible log, in order.
+fn check_hint(hint: &[LogId]) -> Result<(), String> {
+    let is_ordered = hint.is_sorted_by(|one, next| one.index() < next.index() && one < next);
+    let has_valid_end = hint.last().is_none_or(|last| last.index() <= INDEX_MAX);
+    if hint.len() > HINT_LEN_MAX || !is_ordered || !has_valid_end {
+        return Err("the hint of a conflict describes no possible log".to_owned());
+    }
+    Ok(())
 }
 
 /// Checks that the entries are consecutive, and that none has a later term than their sender.

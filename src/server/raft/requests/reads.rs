@@ -15,6 +15,7 @@
 //! round, because a write may have been acknowledged in between. For the same reason, an index is
 //! never reused.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,9 +29,14 @@ use super::batcher::{BatchLimits, Batcher};
 use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
 use crate::net::rpc::RpcError;
 use crate::raft::election::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
+use crate::raft::replication::pool::PeerPool;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::log::store::LogStore;
 use crate::raft::types::TypeConfig;
+
+/// The time after which a quorum round is taken to wait behind periodic heartbeats. Within one
+/// region it has usually ended by then.
+const HURRY_AFTER: Duration = Duration::from_millis(1);
 
 /// A leader's commit index and term, confirmed by a quorum after the read arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +90,7 @@ pub struct ReadContext {
     pub raft: Raft,
     pub leadership: Arc<Leadership>,
     pub forwarder: Forwarder,
+    pub pool: Arc<PeerPool>,
     pub view: StateView,
     pub log: LogStore,
     pub timing: Timing,
@@ -93,10 +100,12 @@ impl Reads {
     pub fn new(context: ReadContext) -> Self {
         let leadership = context.leadership.clone();
 
-        let leader_context = context.clone();
+        let leader_context = Arc::new(context.clone());
+        // Each round in progress holds a reference to the context.
         let quorum_rounds = Arc::new(rounds(move || {
+            let is_alone = Arc::strong_count(&leader_context) == 1;
             let context = leader_context.clone();
-            async move { context.run_quorum_round().await }
+            async move { context.run_quorum_round(is_alone).await }
         }));
 
         let shared_rounds = quorum_rounds.clone();
@@ -183,9 +192,10 @@ impl ReadContext {
         }
     }
 
-    /// Confirms with a quorum that this node still leads, and returns the read index.
-    async fn run_quorum_round(&self) -> Result<ReadIndex, FailureReason> {
-        // Allow for more than one round trip: openraft waits for the heartbeats that are in flight
+    /// Confirms with a quorum that this node still leads, and returns the read index. If the round
+    /// `is_alone`, no other round depends on the heartbeats that are in flight.
+    async fn run_quorum_round(&self, is_alone: bool) -> Result<ReadIndex, FailureReason> {
+        // Allow for more than one round trip: openraft waits for the heartbeats of other rounds
         // before it sends this round's.
         let time_limit = self.timing.election_max * 3 / 2;
 
@@ -199,7 +209,18 @@ impl ReadContext {
         let sends_heartbeats = true;
         let option =
             LinearizerOption::new(response_age_max, sends_heartbeats).with_wait_timeout(time_limit);
-        match self.raft.get_read_linearizer(option).await {
+        let began = Instant::now();
+        let mut confirming = pin!(self.raft.get_read_linearizer(option));
+        let confirmed = tokio::select! {
+            biased;
+            confirmed = &mut confirming => confirmed,
+            () = sleep(HURRY_AFTER), if is_alone => {
+                self.pool.hurry_heartbeats(began);
+                confirming.await
+            }
+        };
+
+        match confirmed {
             Ok(linearizer) => Ok(ReadIndex::from_linearizer(&linearizer)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                 Err(FailureReason::NotLeader { leader: None })

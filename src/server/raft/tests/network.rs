@@ -298,7 +298,8 @@ async fn a_response_is_never_mistaken_for_that_to_a_later_request() {
         // conflict.
         connection.reader.recv().await.unwrap();
         connection.writer.send(&success).await.unwrap();
-        let conflict = message::encode_response(&RaftResponse::Append(AppendResponse::Conflict));
+        let conflict =
+            message::encode_response(&RaftResponse::Append(AppendResponse::Conflict(None)));
         connection.writer.send(&conflict).await.unwrap();
         connection
     };

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::nodes::Nodes;
+use super::nodes::{Nodes, until};
 use super::simulated;
 use crate::cluster::POLL_PERIOD;
 use crate::machines::{Process, Simulation};
@@ -151,6 +151,77 @@ fn c20_a_write_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
                 assert!(round_trips <= limit, "{clients} clients: {round_trips:.2} round trips");
             }
         }
+    });
+}
+
+#[test]
+fn c8_a_lone_read_takes_one_round_trip_at_the_leader() {
+    for round_trip_ms in [70, 200] {
+        simulated(async |simulation, test| {
+            let Regions { nodes, round_trip, leader, .. } =
+                Regions::start(&simulation, &test, round_trip_ms).await;
+            let term = nodes.leading_term();
+            for pause_ms in (0..300).step_by(13) {
+                sleep(Duration::from_millis(pause_ms)).await;
+                let began = Instant::now();
+                assert_eq!(nodes.call(leader, "GET", JOB, "").await.status, 404);
+                let took = began.elapsed();
+                assert!(took < round_trip + Duration::from_millis(12), "{pause_ms}: {took:?}");
+            }
+            assert_eq!(nodes.leading_term(), term);
+        });
+    }
+}
+
+#[test]
+fn c20_a_follower_that_returns_to_a_new_leader_catches_up_in_few_round_trips() {
+    simulated(async |simulation, test| {
+        let regions = Regions::start(&simulation, &test, 100).await;
+        let Regions { nodes, leader, follower, .. } = &regions;
+        regions.mean_write(*leader, 30).await;
+        nodes.kill(*follower);
+        regions.mean_write(*leader, 40).await;
+
+        // The next leader does not know where the follower's log ends.
+        let transfer = nodes.call(*leader, "POST", "/v1/cluster/transfer-leader", "{}").await;
+        assert_eq!(transfer.status, 200, "{transfer:?}");
+        sleep(QUIET_TIME).await;
+
+        let applied = async |server| nodes.status(server).await["applied"].as_u64();
+        let wanted = applied(*leader).await;
+        nodes.start(*follower);
+        let hears_leader =
+            async || match nodes.try_request(*follower, "GET", "/v1/cluster", "").await {
+                Some(response) => response.json()["leader"].is_u64(),
+                None => false,
+            };
+        until("the follower hears the leader", hears_leader).await;
+
+        let began = Instant::now();
+        until("the follower catches up", async || applied(*follower).await >= wanted).await;
+        let round_trips = began.elapsed().div_duration_f64(regions.round_trip);
+        assert!(round_trips <= 7.0, "{round_trips:.1} round trips");
+        println!("{round_trips:.1} round trips");
+    });
+}
+
+#[test]
+fn c4_keep_alives_in_a_loop_wait_for_nothing_but_their_rounds() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, .. } = Regions::start(&simulation, &test, 2).await;
+        let lease = r#"{"lease":"l","ttl_ms":60000}"#;
+        assert_eq!(nodes.call(1, "POST", "/v1/cp/leases", lease).await.status, 201);
+
+        let nodes = &nodes;
+        join_all([1, 1, 2, 2, 3, 3].map(async |server| {
+            for _ in 0..50 {
+                let began = Instant::now();
+                let response = nodes.call(server, "POST", "/v1/cp/leases/l/keepalive", "").await;
+                assert_eq!(response.status, 200);
+                assert!(began.elapsed() < Duration::from_millis(25), "{:?}", began.elapsed());
+            }
+        }))
+        .await;
     });
 }
 
