@@ -53,7 +53,7 @@ mod wire;
 pub use crate::model::call::{
     Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest,
 };
-pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
+pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition, WAIT_MS_MAX};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
 pub use crate::model::epoch::{EPOCH_MAX, LeaseEpoch};
 pub use crate::model::event::{
@@ -137,7 +137,7 @@ pub mod event {
 pub mod header {
     pub use crate::wire::header::{
         ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, INCARNATION, MODE, NODE, PEERS, RESERVED, REVISION,
-        STALENESS_MS, SURE, parse_share,
+        STALENESS_MS, SURE, WAIT, parse_share,
     };
 }
 

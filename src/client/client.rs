@@ -122,7 +122,7 @@ impl Client {
 
             // The next command allows for this much time, so that its attempts are not cancelled
             // just before a distant server responds (protocol H10).
-            if !E::IS_QUERY {
+            if !E::IS_QUERY && resend != Resend::Waiting {
                 let time = if final_result.is_ok() { this_attempt } else { longest_attempt };
                 self.servers.note_command_time(time);
             }

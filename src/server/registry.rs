@@ -24,13 +24,13 @@ use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseEpoch,
-    LeaseId, Meta, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
-    Token, WatchMessage, WatchRequest,
+    LeaseId, Meta, Mode, Name, Outcome, Owner, Position, Query, QueryResult, Rejection, Reply,
+    Revision, Token, WatchMessage, WatchRequest,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-/// A registry of names and groups. Every method returns by its deadline.
+/// A registry of names and groups. Every method with a deadline returns by it.
 ///
 /// The outcome of a cancelled call is unknown.
 #[async_trait]
@@ -43,6 +43,16 @@ pub trait Registry: Send + Sync + 'static {
         action: Action,
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure>;
+
+    /// `cp`: waits until a registration has left the queue in which it was at the revision
+    /// `queued_at`, and returns its outcome. This has no deadline, and cancelling it changes nothing.
+    async fn wait_for_turn(
+        &self,
+        _waiter: &QueuedName,
+        _queued_at: Revision,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
+        std::future::pending().await
+    }
 
     /// Generates an id for a lease that is about to be created. A caller that knows the id in
     /// advance can revoke the lease even if the outcome of its creation is unknown. Returns `None`
@@ -119,6 +129,14 @@ pub trait Registry: Send + Sync + 'static {
 
     /// Checks that this node serves this mode. `cp` makes a linearizable read.
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason>;
+}
+
+/// A name, and the owner and lease that wait for it (protocol C21).
+#[derive(Clone, Debug)]
+pub struct QueuedName {
+    pub name: Name,
+    pub owner: Owner,
+    pub lease: LeaseId,
 }
 
 /// Returns whether a command has created a grant of a name.
@@ -222,6 +240,8 @@ pub struct CommandOptions {
     pub epoch: Option<LeaseEpoch>,
     /// `cp`: whether an owner or member that already has the entry keeps its metadata.
     pub keeps_metadata: bool,
+    /// `cp`: whether a registration joins the queue of a name that is taken.
+    pub waits: bool,
 }
 
 impl CommandOptions {
@@ -235,6 +255,7 @@ impl CommandOptions {
             by: None,
             epoch: None,
             keeps_metadata: false,
+            waits: false,
         }
     }
 }

@@ -20,6 +20,8 @@ use super::token::{Revision, Token};
 
 /// Maximum number of commands in a batch.
 pub const BATCH_LEN_MAX: usize = 1_000;
+/// The longest time for which one request waits in the queue of a name, in milliseconds.
+pub const WAIT_MS_MAX: u64 = 60_000;
 
 /// An action, with the node that received it and the time of receipt. The time is part of the
 /// command because replicas must not read their own clocks.

@@ -55,6 +55,12 @@ impl Entry {
             Holder::Member(_, member) => member.as_str(),
         }
     }
+
+    /// Returns whether this is a name that this owner has under this lease.
+    pub fn is_held_by(&self, owner: &Owner, lease: &LeaseId) -> bool {
+        matches!(&self.holder, Holder::Owner(_, own) if own == owner)
+            && self.lease.as_ref() == Some(lease)
+    }
 }
 
 /// `ap`: the record of a grant that lost its name to a concurrent grant.

@@ -87,4 +87,7 @@ pub enum Rejection {
     MemberLeased { current: Entry },
     /// The write has a lower [epoch](crate::LeaseEpoch) than its lease, whose epoch is `epoch`.
     EpochStale { epoch: u64 },
+    /// The name is taken, and the registration has a place in its queue. Unlike after any other
+    /// rejection, the name may be granted at any later time.
+    Queued { current: Entry },
 }

@@ -1,8 +1,8 @@
 //! The names of Quorate's own HTTP headers.
 //!
 //! Most are response headers, which say who responded and how far the result can be trusted. They
-//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`] and [`EPOCH`] are request
-//! headers, and [`CLUSTER_ID`] is used in both directions.
+//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`], [`EPOCH`] and [`WAIT`] are
+//! request headers, and [`CLUSTER_ID`] is used in both directions.
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";
@@ -27,6 +27,8 @@ pub const STALENESS_MS: &str = "quorate-staleness-ms";
 pub const INCARNATION: &str = "quorate-incarnation";
 /// In the request of a write under a lease: a [`LeaseEpoch`](crate::LeaseEpoch).
 pub const EPOCH: &str = "quorate-epoch";
+/// In a registration: the milliseconds for which it waits in the queue of a name that is taken.
+pub const WAIT: &str = "quorate-wait";
 /// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";

@@ -33,6 +33,8 @@ pub enum Code {
     // The registry rejected the request.
     /// The name is held by another owner, or by the same owner with another lease.
     NameTaken,
+    /// The name is taken, and the registration waits in its queue.
+    Queued,
     /// The requested entry or record does not exist.
     NotFound,
     /// The fencing token does not match the current grant.
@@ -198,6 +200,14 @@ pub static CODE_TABLE: &[CodeRow] = {
     // The columns: code, text, kind, status if not applied, status if unknown, title.
     &[
         row(NameTaken, "name_taken", Rejection, 409, None, "The name is taken."),
+        row(
+            Queued,
+            "queued",
+            Deferral,
+            409,
+            Some(409),
+            "The name is taken, and you are in its queue.",
+        ),
         row(NotFound, "not_found", Rejection, 404, None, "Not found."),
         row(
             TokenStale,
@@ -536,6 +546,7 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::LeaseTaken => Code::LeaseTaken,
         Rejection::LeaseForeign => Code::LeaseForeign,
         Rejection::EpochStale { .. } => Code::EpochStale,
+        Rejection::Queued { .. } => Code::Queued,
     }
 }
 
@@ -549,6 +560,7 @@ pub(super) fn code_rejection(
 ) -> Result<Option<Rejection>, DecodeError> {
     let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::Queued => Rejection::Queued { current: current.ok_or(DecodeError::NoEntry)? },
         Code::NotFound => Rejection::NotFound,
         Code::TokenStale => Rejection::TokenStale { current },
         Code::RevisionStale => Rejection::RevisionStale { current },

@@ -135,6 +135,7 @@ impl<'a> Problem<'a> {
         let code = rejection_code(rejection);
         let current = match rejection {
             Rejection::NameTaken { current }
+            | Rejection::Queued { current }
             | Rejection::NameExists { current }
             | Rejection::MemberLeased { current } => Some(current),
             Rejection::TokenStale { current } | Rejection::RevisionStale { current } => {
@@ -161,10 +162,15 @@ impl<'a> Problem<'a> {
                 "if you still want this write, send it again with `epoch` as the last number of \
                  Quorate-Epoch",
             ),
+            Rejection::Queued { .. } => Some(
+                "the name may be granted to you at any time: repeat the request to go on waiting; \
+                 to leave the queue, revoke the lease, or repeat the request without Quorate-Wait",
+            ),
             _ => None,
         };
 
-        // Idempotence matters only for an unknown outcome, and a rejection is never applied.
+        // A registration that waits in a queue may still be granted, and is meant to be repeated.
+        let outcome = if code == Code::Queued { Some(FailureOutcome::Unknown) } else { outcome };
         let is_idempotent = false;
         let retryable = code.retryable(FailureOutcome::NotApplied, is_idempotent);
         Self { current, epoch, detail, retryable, ..Self::of(code, outcome) }

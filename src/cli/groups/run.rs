@@ -26,7 +26,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::run_check::{ProgramCheck, RunCheckArgs, parse_time};
 use crate::cli::connect::{self, Connect, EndpointOrder};
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
-use crate::cli::program::{self, ChildProgram, ProgramEnd, ReceivedSignal, SideShell, SignalRelay};
+use crate::cli::program::{
+    self, ChildProgram, IdleGuard, ProgramEnd, ReceivedSignal, SideShell, SignalRelay,
+};
 
 /// The mean delay between attempts to join. It is jittered so that a fleet does not retry in
 /// lockstep.
@@ -94,7 +96,8 @@ async fn supervise(
     check: ProgramCheck,
     signals: &mut SignalRelay,
 ) -> anyhow::Result<ProgramEnd> {
-    let mut program = ChildProgram::start(&args.command, None, signals).await?;
+    let guard = IdleGuard::start(signals)?;
+    let mut program = ChildProgram::start(guard, &args.command, None, signals).await?;
     args.connect.note_holders_mode(client);
 
     let stop = Notify::new();

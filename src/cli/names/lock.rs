@@ -29,7 +29,9 @@ use crate::cli::Exit;
 use crate::cli::connect::{Connect, EndpointOrder, Failure};
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
 use crate::cli::groups::run_check::parse_time;
-use crate::cli::program::{self, ChildProgram, Deadline, LockTerms, ProgramEnd, SignalRelay};
+use crate::cli::program::{
+    self, ChildProgram, Deadline, IdleGuard, LockTerms, ProgramEnd, SignalRelay,
+};
 
 /// The command gets SIGTERM when the TTL divided by this number is left of the lease.
 const STOP_TIME_DIVISOR: u32 = 5;
@@ -148,6 +150,7 @@ async fn hold_and_run(
     signals: &mut SignalRelay,
 ) -> anyhow::Result<LockOutcome> {
     args.connect.note_holders_mode(client);
+    let guard = IdleGuard::start(signals)?;
     let permit = match acquire(&args.request(), client, signals).await {
         Ok(permit) => permit,
         Err(Failure { message, exit }) => {
@@ -156,7 +159,7 @@ async fn hold_and_run(
         }
     };
 
-    let CommandRun { end, loss } = run_command(&permit, args, signals).await?;
+    let CommandRun { end, loss } = run_command(guard, &permit, args, signals).await?;
     if end.status().is_none() {
         // The guard's deadline can pass before this process notices that the lease is lost.
         let reason = loss.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
@@ -205,6 +208,7 @@ struct CommandRun {
 
 /// Runs the command until it and its descendants have exited.
 async fn run_command(
+    guard: IdleGuard,
     permit: &Permit,
     args: &LockArgs,
     signals: &mut SignalRelay,
@@ -213,7 +217,7 @@ async fn run_command(
         fencing_token: permit.token().to_string(),
         deadline: deadline(permit, args.ttl),
     };
-    let mut program = ChildProgram::start(&args.command, Some(terms), signals).await?;
+    let mut program = ChildProgram::start(guard, &args.command, Some(terms), signals).await?;
 
     let mut extensions = interval(args.ttl / EXTENSIONS_PER_TTL);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);

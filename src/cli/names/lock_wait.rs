@@ -1,6 +1,6 @@
 //! The first phase of `quorate lock`: waiting for the name, and showing the user why.
 //!
-//! A *plain lock* is a registered name, for which the waiters compete without a queue. With
+//! A *plain lock* is a registered name, whose waiters the servers queue in `cp`. With
 //! `--limit`, the name is a *semaphore*, whose waiters queue in the group `NAME/waiters`. The
 //! client library implements both. This file decides when to give up, and cleans up afterwards.
 

@@ -57,6 +57,9 @@ pub fn fork_command(
 fn exec_command(setup: &Setup, quorate_pid: u32, mut exec_socket: UnixStream) -> ! {
     let mut command = Command::new(&setup.command[0]);
     command.args(&setup.command[1..]);
+    if let Some(token) = &setup.fencing_token {
+        command.env("QUORATE_FENCING_TOKEN", token);
+    }
 
     // systemd's socket activation uses this variable to name the process that the sockets are for.
     if std::env::var("LISTEN_PID").is_ok_and(|pid| pid == quorate_pid.to_string()) {

@@ -28,6 +28,8 @@ pub struct Setup {
     /// The signal settings with which the command starts.
     pub signals: InheritedSignals,
     pub deadline: Option<Deadline>,
+    /// The value of `QUORATE_FENCING_TOKEN` in the command's environment.
+    pub fencing_token: Option<String>,
     /// True if the terminal follows the command into a process group of its own.
     pub gets_terminal: bool,
 }

@@ -84,30 +84,53 @@ pub struct ChildProgram {
     terminal: Option<File>,
 }
 
+/// A guard that has no command yet. `lock` starts one before it waits, because loading a program
+/// would otherwise delay every handover. Dropping this value ends the guard.
+pub struct IdleGuard {
+    pid: libc::pid_t,
+    orders: std::os::unix::net::UnixStream,
+    exec_result: std::os::unix::net::UnixStream,
+}
+
+impl IdleGuard {
+    /// Starts the guard for a [`ChildProgram`], which inherits the standard streams.
+    pub fn start(relay: &SignalRelay) -> anyhow::Result<Self> {
+        // If the guard is killed, its descendants are reparented to this process.
+        descendants::adopt_orphans()?;
+        relay.children().note_inherited();
+        Self::spawn(helper(guard::NAME), relay.children())
+    }
+
+    fn spawn(mut guard: Command, children: &relay::Children) -> anyhow::Result<Self> {
+        // The standard streams are the command's, so the sockets get descriptors of their own.
+        let (orders, guard_socket) = std::os::unix::net::UnixStream::pair()?;
+        let (exec_result, exec_socket) = std::os::unix::net::UnixStream::pair()?;
+        for socket in [guard_socket, exec_socket] {
+            guard.arg(socket.as_raw_fd().to_string());
+            descriptors::pass_on(&mut guard, socket.into());
+        }
+        let pid = children.spawn(guard).context("cannot start the guard process")?;
+        Ok(Self { pid, orders, exec_result })
+    }
+}
+
 impl ChildProgram {
     /// Starts a command. Without `terms`, the command has no deadline. If the command cannot be
     /// executed, its process prints the reason and exits with 126 or 127, as in a shell.
     pub async fn start(
+        guard: IdleGuard,
         command: &[OsString],
         terms: Option<LockTerms>,
         relay: &SignalRelay,
     ) -> anyhow::Result<Self> {
-        // If the guard is killed, its descendants are reparented to this process.
-        descendants::adopt_orphans()?;
-        relay.children().note_inherited();
-
-        // The command inherits its environment from the guard.
-        let mut guard = helper(guard::NAME);
-        if let Some(terms) = &terms {
-            guard.env("QUORATE_FENCING_TOKEN", &terms.fencing_token);
-        }
         let setup = Setup {
             command: command.to_vec(),
             signals: relay.inherited().clone(),
-            deadline: terms.map(|terms| terms.deadline),
+            deadline: terms.as_ref().map(|terms| terms.deadline),
+            fencing_token: terms.map(|terms| terms.fencing_token),
             gets_terminal: true,
         };
-        let (mut program, _) = Self::start_guard(guard, &setup, relay.children()).await?;
+        let mut program = Self::set_up(guard, &setup, relay.children()).await?;
 
         // Standard error stays open for this program's own messages.
         descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO]);
@@ -118,21 +141,12 @@ impl ChildProgram {
         Ok(program)
     }
 
-    /// Starts a guard, whose command waits for [`Order::Start`]. Also returns the guard's id.
-    async fn start_guard(
-        mut guard: Command,
+    /// Gives a guard its command, which then waits for [`Order::Start`].
+    async fn set_up(
+        IdleGuard { mut orders, exec_result, .. }: IdleGuard,
         setup: &Setup,
         children: &relay::Children,
-    ) -> anyhow::Result<(Self, libc::pid_t)> {
-        // The standard streams are the command's, so the sockets get descriptors of their own.
-        let (mut orders, guard_socket) = std::os::unix::net::UnixStream::pair()?;
-        let (exec_result, exec_socket) = std::os::unix::net::UnixStream::pair()?;
-        for socket in [guard_socket, exec_socket] {
-            guard.arg(socket.as_raw_fd().to_string());
-            descriptors::pass_on(&mut guard, socket.into());
-        }
-        let pid = children.spawn(guard).context("cannot start the guard process")?;
-
+    ) -> anyhow::Result<Self> {
         // The setup may be large, so it is sent while the socket still blocks.
         messages::send(&mut orders, setup).context("the guard process has ended")?;
         orders.set_nonblocking(true)?;
@@ -148,7 +162,7 @@ impl ChildProgram {
         let Some(Report::Ready) = program.next_report().await else {
             anyhow::bail!("the guard cannot start a process");
         };
-        Ok((program, pid))
+        Ok(program)
     }
 
     /// Returns a future that completes once the command has been executed. It never completes for a
@@ -260,13 +274,19 @@ impl SideShell {
         let mut process = helper(guard::NAME);
         process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let command = ["/bin/sh", "-c", script].map(OsString::from).to_vec();
-        let setup =
-            Setup { command, signals: self.signals.clone(), deadline: None, gets_terminal: false };
-        let (mut program, guard) =
-            ChildProgram::start_guard(process, &setup, &self.children).await?;
+        let setup = Setup {
+            command,
+            signals: self.signals.clone(),
+            deadline: None,
+            fencing_token: None,
+            gets_terminal: false,
+        };
+        let guard = IdleGuard::spawn(process, &self.children)?;
+        let guard_pid = guard.pid;
+        let mut program = ChildProgram::set_up(guard, &setup, &self.children).await?;
 
         // If this future is cancelled, the guard has to survive in order to kill the command.
-        self.children.detach(guard);
+        self.children.detach(guard_pid);
 
         program.order(&Order::Start);
         let Some(Report::Ended(end)) = program.next_report().await else {

@@ -344,8 +344,29 @@ impl Lease {
     /// Sends a command that binds an entry to this lease. If the lease turns out to be lost and is
     /// replaced in time, the entry is bound to the next one.
     pub(crate) async fn bind(&self, action: Action) -> Result<BoundEntry, Error> {
+        self.bind_for(Purpose::Bind, action, self.renewer.client.options().timeout).await
+    }
+
+    /// Binds a name, or waits in its queue for up to `wait`. After `Queued`, the name may be granted
+    /// at any time, so the caller must either repeat this, or revoke the lease.
+    pub(crate) async fn bind_in_turn(
+        &self,
+        action: Action,
+        wait: Duration,
+    ) -> Result<BoundEntry, Error> {
+        // The first server gets half of the timeout.
+        let timeout = self.renewer.client.options().timeout.saturating_add(2 * wait);
+        self.bind_for(Purpose::Wait(wait), action, timeout).await
+    }
+
+    async fn bind_for(
+        &self,
+        purpose: Purpose,
+        action: Action,
+        timeout: Duration,
+    ) -> Result<BoundEntry, Error> {
         let renewer = &self.renewer;
-        let deadline = deadline_in(renewer.client.options().timeout);
+        let deadline = deadline_in(timeout);
         let holder = match action.clone() {
             Action::Register { name, owner, .. } => Holder::Owner(name, owner),
             Action::Join { group, member, .. } => Holder::Member(group, member),
@@ -362,7 +383,7 @@ impl Lease {
                 acks: renewer.acks,
                 ..renewer.client.options().clone()
             });
-            match renewer.write_entry(&client, &holder, &action, &lease, Purpose::Bind).await {
+            match renewer.write_entry(&client, &holder, &action, &lease, purpose).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease.id);
                     return Ok(BoundEntry { granted, state });

@@ -219,11 +219,18 @@ impl LeaseRenewer {
         }
 
         let _write = EntryWrite { renewer: self, holder, lease: to, epoch: to.epoch() };
+        let mode = client.mode();
         let call = match purpose {
-            Purpose::Bind => Call::execute(client.mode(), &action),
-            Purpose::Restore => Call::restore(client.mode(), &action),
+            // A cluster has queues if it enforces epochs.
+            Purpose::Wait(wait) if mode == Mode::Cp && to.may_resend(mode, &action) => {
+                Call::register_in_turn(&action, to, wait)
+            }
+            Purpose::Bind | Purpose::Wait(_) => {
+                Call::execute(mode, &action).under(to, mode, &action)
+            }
+            Purpose::Restore => Call::restore(mode, &action).under(to, mode, &action),
         };
-        let result = client.call(call.under(to, client.mode(), &action)).await.and_then(granted);
+        let result = client.call(call).await.and_then(granted);
 
         // If a previous lease of this client still has the name, hand the name over. The condition
         // fails if anybody else has taken the name meanwhile.
@@ -288,6 +295,9 @@ impl Drop for EntryWrite<'_> {
 pub(super) enum Purpose {
     /// The application asks for the entry.
     Bind,
+    /// The application asks for a name, and waits in its queue for up to this time, if the registry
+    /// has queues.
+    Wait(Duration),
     /// The client holds the entry already. It must not wait for a reservation of each name, because
     /// all names have to be back before the servers are sure (protocol H4).
     Restore,

@@ -1,17 +1,16 @@
 //! Leader election: many candidates compete for a name, and one of them holds it.
 //!
-//! A candidate creates a lease, and tries to register the name under it. If the name is taken, the
-//! candidate watches it until it looks free, and tries again. Only the registration decides who
-//! wins, so in `cp` a stale watch can delay a candidate, but cannot produce two leaders.
+//! A candidate creates a lease, and tries to register the name under it. If the name is taken in
+//! `cp`, the servers put the candidate into the name's queue, and it repeats its request until they
+//! grant the name (protocol C21). `ap` has no queues, and neither has a cluster before version 4.
+//! There, the candidate watches the name until it looks free, and tries again.
 //!
 //! The winner gets a [`HeldEntry`], whose deadline is that of its lease.
 
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{
-    Action, DeleteOutcome, Entry, Filter, Holder, Meta, Mode, Name, Owner, Rejection, Token,
-};
+use quorate_api::{Action, DeleteOutcome, Filter, Meta, Mode, Name, Owner, Rejection, Token};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
@@ -22,6 +21,9 @@ use crate::leases::lease::{BoundEntry, Lease};
 use crate::leases::status::{EntryStatus, NameLoss};
 use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
+/// The time for which one request waits in the queue. A server that has fallen silent delays the
+/// candidate by about this long.
+const QUEUE_WAIT: Duration = Duration::from_secs(3);
 /// `cp`: the time that a candidate waits on a watch before it tries to register again, in case the
 /// watch's server is lagging.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,7 +136,7 @@ impl Election {
     }
 
     /// Waits until this candidate holds the name, even through an outage. Fails only on errors that
-    /// waiting cannot fix.
+    /// waiting cannot fix. In `cp`, candidates get the name in the order of their arrival.
     pub async fn campaign(&self) -> Result<HeldEntry, Error> {
         self.campaign_reporting(|_| {}).await
     }
@@ -170,13 +172,27 @@ impl Election {
         lease: &Lease,
         on_wait: &mut impl FnMut(&Error),
     ) -> Result<Option<BoundEntry>, Error> {
+        // The first request does not wait, so that the application learns who has the name.
+        let mut wait = Duration::ZERO;
         while lease.is_held() {
-            let error = match lease.bind(self.action()?).await {
-                Ok(bound) => return Ok(Some(bound)),
+            let result = tokio::select! {
+                biased;
+                result = lease.bind_in_turn(self.action()?, wait) => result,
+                _ = lease.lost() => break,
+            };
+            let error = match result {
+                Ok(bound) if lease.is_held() => return Ok(Some(bound)),
+                // This process was paused while it waited. Revoking the lease gives the name back.
+                Ok(_) => break,
                 Err(error) => error,
             };
 
+            wait = Duration::ZERO;
             match error.rejection() {
+                Some(Rejection::Queued { current }) => {
+                    on_wait(&Error::rejected(Rejection::NameTaken { current: current.clone() }));
+                    wait = QUEUE_WAIT;
+                }
                 Some(Rejection::NameTaken { .. }) => {
                     on_wait(&error);
                     tokio::select! {
@@ -232,7 +248,7 @@ impl Election {
 
             // A registration whose response was lost can still win the name. This candidate keeps
             // that grant alive, so it would wait for itself forever (protocol H2).
-            let is_taken = watch.entries().any(|entry| !self.is_own(entry, lease));
+            let is_taken = watch.entries().any(|entry| !entry.is_held_by(&self.owner, &lease.id()));
             if !is_taken && matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_)) {
                 break;
             }
@@ -248,11 +264,6 @@ impl Election {
             sleep(DISAGREEMENT_PAUSE).await;
         }
         Ok(())
-    }
-
-    fn is_own(&self, entry: &Entry, lease: &Lease) -> bool {
-        entry.lease == Some(lease.id())
-            && matches!(&entry.holder, Holder::Owner(_, owner) if *owner == self.owner)
     }
 
     /// Pauses before the next attempt, or returns an error that waiting cannot fix.

@@ -91,6 +91,8 @@ pub(crate) enum Resend {
     /// Like `Hedged`, but a lease is at stake: the request is sent in place of probes, and there is
     /// no long backoff after `overloaded`.
     Promptly,
+    /// Like `Always`, but the server holds the request, so its duration is no round trip.
+    Waiting,
     /// Like `Always`, but any rejection is final, even a transient one.
     UntilRejected,
 }
@@ -192,6 +194,17 @@ impl<'a> Call<'a, (), ()> {
         };
 
         Call { request: Box::new(request), ..Call::execute(mode, action) }
+    }
+
+    /// Registers a name in `cp`, and waits in its queue for up to `wait` (protocol C21).
+    pub(crate) fn register_in_turn(
+        action: &'a Action,
+        lease: &'a OwnLease,
+        wait: Duration,
+    ) -> Call<'a, Reply<Outcome>, CommandError> {
+        let request = move |options: &CallOptions| Ok(request::waiting(action, wait, options));
+        let call = Call::execute(Mode::Cp, action);
+        Call { request: Box::new(request), resend: Resend::Waiting, lease: Some(lease), ..call }
     }
 
     /// Executes up to 1,000 commands in order, and returns the outcome of each. Lease commands are

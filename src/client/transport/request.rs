@@ -12,13 +12,14 @@ use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
     Action, Condition, Consistency, Filter, Group, LeaseId, Member, Mode, Name, NameSelection,
-    Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, lease, write,
+    Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, header, lease, write,
 };
 use serde::Serialize;
 
 use super::options::CallOptions;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+const WAIT: HeaderName = HeaderName::from_static(header::WAIT);
 /// The longest timeout that a server accepts.
 const SERVER_TIMEOUT_MS_MAX: u64 = 30_000;
 /// The longest time that is reserved for a response to travel back to the client.
@@ -65,6 +66,16 @@ pub(super) fn command(mode: Mode, action: &Action, options: &CallOptions) -> Pre
 
     push_forward(&mut request.path, mode, options);
     push_acks(&mut request.path, mode, options);
+    request
+}
+
+/// Builds the request for a registration in `cp` that waits in the queue of its name. The wait
+/// leaves at least a quarter of the timeout for the write that precedes it.
+pub(super) fn waiting(action: &Action, wait: Duration, options: &CallOptions) -> PreparedRequest {
+    let wait = wait.min(options.timeout / 4 * 3);
+    let options = CallOptions { timeout: options.timeout - wait, ..options.clone() };
+    let mut request = command(Mode::Cp, action, &options);
+    request.headers.push((WAIT, wait.as_millis().to_string()));
     request
 }
 

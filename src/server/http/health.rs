@@ -140,6 +140,7 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         bytes_max,
         watches: context.streams.open_count(StreamKind::Watch),
         inboxes: context.streams.open_count(StreamKind::Inbox),
+        waits: context.streams.open_count(StreamKind::Wait),
         streams_max: context.state.max_streams,
     };
 

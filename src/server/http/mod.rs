@@ -16,6 +16,7 @@
 //! - Checks before a handler: [`origins`], [`cluster_id`], [`auth`]
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
 //! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
+//! - Requests that wait for a name: [`waiting`]
 //! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]
 //! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`],
 //!   [`page`]
@@ -55,6 +56,7 @@ mod socket;
 mod streaming;
 mod streams;
 mod unread_body;
+mod waiting;
 mod wakeups;
 mod watch;
 

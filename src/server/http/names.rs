@@ -31,6 +31,7 @@ use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::ok_json;
 use super::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
+use super::waiting::WAIT;
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
@@ -100,12 +101,12 @@ fn register_route() -> Route {
         )
         .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE, KEEP_META])
         .params(WRITE_OPTIONS)
-        .params(&[IF_MATCH, IF_NONE_MATCH])
+        .params(&[IF_MATCH, IF_NONE_MATCH, WAIT])
         .with_epoch()
         .body::<RegisterBody>()
         .entry_response(201, NAME_ENTRY, "A new registration.")
         .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
-        .command_problems(&[REGISTRY_FAILURES, CONDITION_REJECTIONS, &[Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, CONDITION_REJECTIONS, &[Code::Queued, Code::Full]])
 }
 
 async fn register(request: HttpRequest) -> HandlerResult {
@@ -115,7 +116,12 @@ async fn register(request: HttpRequest) -> HandlerResult {
 
     let registration = parse_json::<RegisterBody>(&body)?;
     let ttl_ms = registration.ttl_ms;
-    request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
+    let action = registration.action(name, condition)?;
+    match request.read_wait()? {
+        // Boxed, so that the future of an ordinary write does not grow.
+        Some(wait) => Box::pin(request.register_in_turn(action, ttl_ms, wait, options)).await,
+        None => request.put_entry(action, ttl_ms, options).await,
+    }
 }
 
 /// Reads the condition of a registration from its query parameters and headers.

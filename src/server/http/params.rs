@@ -366,6 +366,7 @@ impl<'q> Params<'q> {
 
         Ok(WriteOptions {
             keeps_metadata: keeps_metadata.unwrap_or(false),
+            waits: false,
             deadline: self.deadline()?,
             forward: self.may_forward()?,
             acks: acks.map_or(1, |acks| acks as usize),

@@ -1,4 +1,5 @@
-//! Limits and counts the open streams (watches and inboxes), and ends them when the server stops.
+//! Limits and counts the open streams (watches, inboxes and waits for a name), and ends them when
+//! the server stops.
 //!
 //! A stream may stay open indefinitely, so the limit on concurrent requests does not cover it. Its
 //! handler acquires a [`StreamPermit`] instead, which the stream holds until it ends. At the limit,
@@ -18,6 +19,7 @@ use crate::service::Principal;
 pub(super) enum StreamKind {
     Watch,
     Inbox,
+    Wait,
 }
 
 /// A server's open streams, which last until the server stops or the client disconnects.
@@ -27,11 +29,11 @@ pub(super) enum StreamKind {
 /// - `stop` never returns to false, so a stream that is opened during shutdown cannot delay it.
 pub(super) struct Streams {
     connections: Arc<OpenConnections>,
-    /// Maximum number of open streams of both kinds together.
+    /// Maximum number of open streams of all kinds together.
     max: usize,
     /// One counter for each [`StreamKind`]. Each permit holds a clone, so the reference count is
     /// the number of open streams plus one.
-    open: [Arc<()>; 2],
+    open: [Arc<()>; 3],
     /// Becomes true when the server stops.
     stop: watch::Sender<bool>,
 }
@@ -59,8 +61,8 @@ impl Streams {
         let ticket = self.connections.open_stream(&caller.tenant(), caller.address(), self.max);
         let Some(ticket) = ticket else {
             return Err(RequestError::overloaded(
-                "this server has reached its limit of open streams; open fewer watches, or raise \
-                 the server's --memory or --max-streams",
+                "this server has reached its limit of open streams; open fewer watches, wait for \
+                 fewer names, or raise the server's --memory or --max-streams",
             ));
         };
 

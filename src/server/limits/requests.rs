@@ -107,6 +107,21 @@ impl Permit {
         total <= max && own <= tenant_share(max, total, own)
     }
 
+    /// Releases all that this permit has taken of a resource.
+    pub fn release(&self, resource: Resource) {
+        // Most requests have no body and a short response, and skip those shared counters.
+        let taken = self.taken.get(resource);
+        if taken == 0 {
+            return;
+        }
+
+        self.taken.release(resource, taken);
+        self.limits.taken.release(resource, taken);
+        if let Some(tenant) = &self.tenant {
+            tenant.release(resource, taken);
+        }
+    }
+
     /// Returns whether the tenant has begun to use the last eighth of its share.
     pub fn is_share_nearly_used(&self, resource: Resource) -> bool {
         let Some(tenant) = &self.tenant else { return false };
@@ -127,16 +142,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         for resource in Resource::ALL {
-            // Most requests have no body and a short response, and skip those shared counters.
-            let taken = self.taken.get(resource);
-            if taken == 0 {
-                continue;
-            }
-
-            self.limits.taken.release(resource, taken);
-            if let Some(tenant) = &self.tenant {
-                tenant.release(resource, taken);
-            }
+            self.release(resource);
         }
     }
 }

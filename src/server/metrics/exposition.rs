@@ -54,7 +54,8 @@ pub struct HttpLoad {
     pub bytes_max: usize,
     pub watches: usize,
     pub inboxes: usize,
-    /// The limit of watches and inboxes together.
+    pub waits: usize,
+    /// The limit of watches, inboxes and waits together.
     pub streams_max: usize,
 }
 
@@ -409,8 +410,13 @@ impl Scrape {
     fn write_http_streams_and_bodies(&self, page: &mut Page) -> fmt::Result {
         let load = &self.load;
 
-        let streams = [([("kind", "watch")], load.watches), ([("kind", "inbox")], load.inboxes)];
-        page.metric("quorate_http_streams", "Open watches and inboxes").gauges(streams)?;
+        let streams = [
+            ([("kind", "watch")], load.watches),
+            ([("kind", "inbox")], load.inboxes),
+            ([("kind", "wait")], load.waits),
+        ];
+        page.metric("quorate_http_streams", "Open watches, inboxes and waits for a name")
+            .gauges(streams)?;
         page.metric("quorate_http_streams_limit", "--max-streams, or what --memory allows")
             .gauge(load.streams_max)?;
 

@@ -18,7 +18,7 @@ use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
     Action, DiskStatus, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, Outcome,
-    Position, Query, QueryResult, Rejection, Reply, Token, WatchRequest,
+    Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -28,8 +28,8 @@ use crate::net::transport::PeerTransport;
 use crate::raft::storage::disk_budget::{BudgetState, DiskBudget, DiskCapacity, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
-    WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
+    QueuedName, Registry, WatchFailure, WatchStream,
 };
 
 /// The time between two attempts to start on a full disk.
@@ -176,6 +176,14 @@ impl Registry for CpSlot {
         options: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         self.registry().map_err(CommandFailure::NotApplied)?.execute(action, options).await
+    }
+
+    async fn wait_for_turn(
+        &self,
+        waiter: &QueuedName,
+        queued_at: Revision,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
+        self.registry().map_err(CommandFailure::Unknown)?.wait_for_turn(waiter, queued_at).await
     }
 
     async fn query(

@@ -5,7 +5,7 @@
 //! those out of the log until every member knows the rule (protocol V2). The encodings are in
 //! [`formats`](super::formats).
 
-use quorate_api::{Command, CredentialName, LeaseEpoch, Outcome};
+use quorate_api::{Command, CredentialName, LeaseEpoch, Outcome, UnixMillis};
 
 use super::formats::{v3, v4};
 use crate::credentials::CredentialEdit;
@@ -18,7 +18,7 @@ pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
 
 /// The content of one log entry. `Expire` and `Release` come from the leader, which runs the lease
 /// timers. They identify a lease by its *number*, which is the revision that created it, because a
-/// later lease can reuse the id.
+/// later lease can reuse the id. Their `at` is the leader's time, which version 3 does not store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogCommand {
     /// Applies the writes of clients in order. A node proposes one write at a time, and the leader
@@ -26,10 +26,10 @@ pub enum LogCommand {
     Writes(Vec<Write>),
     /// Deletes the expired leases with these numbers, and their entries. Each lease gets its own
     /// revision. There are at most [`EXPIRE_LEN_MAX`].
-    Expire { leases: Vec<u64> },
+    Expire { leases: Vec<u64>, at: Option<UnixMillis> },
     /// Deletes some entries of the large lease with this number, and expires the lease if it is
     /// still live. The leader repeats this log command until no entry is left.
-    Release { lease: u64, entries_max: u64 },
+    Release { lease: u64, entries_max: u64, at: Option<UnixMillis> },
     /// Changes the cluster's credentials, as the leader has planned it (protocol T16).
     Credentials(Vec<CredentialEdit>),
 }
@@ -47,6 +47,8 @@ pub struct Write {
     pub first_revision: Option<u64>,
     /// True if an owner or member that already has the entry keeps its metadata.
     pub keeps_metadata: bool,
+    /// True if a registration under a lease joins the queue of a name that is taken (protocol C21).
+    pub waits: bool,
     /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
     pub defers_release: bool,
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
@@ -89,9 +91,16 @@ impl LogCommand {
     pub fn min_version(&self) -> u16 {
         match self.writes() {
             _ if matches!(self, Self::Credentials(_)) => v4::VERSION,
-            [] | [Write { epoch: None, first_revision: None, keeps_metadata: false, .. }] => {
-                v3::VERSION
-            }
+            []
+            | [
+                Write {
+                    epoch: None,
+                    first_revision: None,
+                    keeps_metadata: false,
+                    waits: false,
+                    ..
+                },
+            ] => v3::VERSION,
             _ => v4::VERSION,
         }
     }

@@ -272,8 +272,8 @@ mod tests {
             vec![command(Action::CreateLease { lease: None, ttl_ms, credential: None })].into()
         };
         let cases = [
-            (LogCommand::Expire { leases: vec![1] }, false),
-            (LogCommand::Release { lease: 1, entries_max: 1 }, false),
+            (LogCommand::Expire { leases: vec![1], at: None }, false),
+            (LogCommand::Release { lease: 1, entries_max: 1, at: None }, false),
             (lease(TTL_MS_MAX), true),
             (lease(u64::MAX), false),
             (vec![join(1, None); BATCH_LEN_MAX].into(), true),

@@ -9,6 +9,7 @@
 //! keep-alive          Router -> the leader's LeaderService -> lease timers
 //! linearizable read   wait until this node has caught up, then read its table
 //! stale read          read this node's table immediately
+//! wait for a name     a write, and then this node's WaitingRequests
 //! watch               this node's RevisionHistory
 //! membership change   MembershipChanger, if this node leads
 //! ```
@@ -37,6 +38,7 @@ use super::requests::history::RevisionHistory;
 use super::requests::leader::LeaderService;
 use super::requests::reads::check_disk;
 use super::requests::router::Router;
+use super::requests::waits;
 use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
 use crate::cluster::MembershipChange;
@@ -44,8 +46,8 @@ use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
 use crate::raft::log_command::{CommandResult, Write};
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
-    WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
+    QueuedName, Registry, WatchFailure, WatchStream,
 };
 
 /// The staleness that a node reports if it has not caught up since it started: about 25 days. The
@@ -127,8 +129,14 @@ impl Registry for RaftRegistry {
         };
         let defers_release = revoked.as_ref().is_some_and(|lease| self.is_large_lease(lease));
 
-        let commands = vec![self.command(action)];
-        let Some(proposal) = self.encode_write(commands, defers_release, options) else {
+        let write = self.write(vec![self.command(action)], defers_release, options);
+        if write.waits
+            && let Some(reply) = Box::pin(self.read_repeated_wait(&write, options)).await?
+        {
+            return Ok(reply);
+        }
+
+        let Some(proposal) = Proposal::encode(&write.into(), self.view.cluster_version()) else {
             return Err(rejected("the command is too long for the log"));
         };
         let result = self.execute_proposal(proposal, options).await?.pop();
@@ -147,6 +155,17 @@ impl Registry for RaftRegistry {
         if let Outcome::LeaseCreated { .. } = outcome {
             return Ok(self.lease_reply_at(revision, outcome));
         }
+        Ok(reply_at(revision, outcome))
+    }
+
+    async fn wait_for_turn(
+        &self,
+        QueuedName { name, owner, lease }: &QueuedName,
+        queued_at: Revision,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
+        let Revision::Cp(queued_at) = queued_at else { unreachable!("this registry issued it") };
+        let result = waits::wait_for_turn(&self.view, name, owner, lease, queued_at).await;
+        let CommandResult { outcome, revision } = result.map_err(CommandFailure::Unknown)?;
         Ok(reply_at(revision, outcome))
     }
 
@@ -205,7 +224,8 @@ impl Registry for RaftRegistry {
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
         let defers_release = false;
-        let Some(proposal) = self.encode_write(commands, defers_release, options) else {
+        let write = self.write(commands, defers_release, options);
+        let Some(proposal) = Proposal::encode(&write.into(), self.view.cluster_version()) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
 
@@ -277,26 +297,46 @@ impl Registry for RaftRegistry {
 
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
-    /// Encodes a client's commands for the log. Returns `None` if they are too long.
-    fn encode_write(
+    /// Returns the write of a client's commands.
+    fn write(
         &self,
         commands: Vec<Command>,
         defers_release: bool,
         options: &CommandOptions,
-    ) -> Option<Proposal> {
+    ) -> Write {
         let write = Write::new(commands, options.by.as_ref(), options.epoch.clone());
 
         // Any write may be the cluster's first, until this node has applied one (protocol C11).
         let may_be_first = self.counts_from_clock && self.view.now().table.revision() == 0;
         let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
 
-        let write = Write {
+        Write {
             first_revision,
             defers_release,
             keeps_metadata: options.keeps_metadata,
+            // Before the upgrade, the request is ignored, as it is by the servers of version 3.
+            waits: options.waits && self.view.cluster_version() >= v4::VERSION,
             ..write
-        };
-        Proposal::encode(&write.into(), self.view.cluster_version())
+        }
+    }
+
+    /// Responds to a waiter's request with a read, unless it would change the table.
+    async fn read_repeated_wait(
+        &self,
+        write: &Write,
+        options: &CommandOptions,
+    ) -> Result<Option<Reply<Outcome>>, CommandFailure> {
+        if self.view.now().table.repeated_wait(write).is_none() {
+            return Ok(None);
+        }
+
+        // This node may lag, and show a place or a grant that the client has given up since.
+        let read = QueryOptions::new(options.deadline, Consistency::Linearizable);
+        let read = QueryOptions { forward: options.forward, ..read };
+        self.catch_up(&read).await.map_err(CommandFailure::NotApplied)?;
+
+        let table = &self.view.now().table;
+        Ok(table.repeated_wait(write).map(|outcome| reply_at(table.revision(), outcome)))
     }
 
     /// Returns a reply about leases that were alive at this revision. The revision serves as their

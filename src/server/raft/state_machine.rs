@@ -10,6 +10,7 @@
 //! openraft --entries--> StateMachine --clone of the table--> StateView --> reads
 //!                            |-------change sets-----------> Feed -------> watches
 //!                            |-------lease events----------> LeaseClock
+//!                            |-------ended waits-----------> WaitingRequests
 //!                            +-------results---------------> waiting clients
 //! ```
 //!
@@ -27,6 +28,7 @@ use quorate_api::{ChangeSet, FailureReason};
 use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
+use super::requests::waits::WaitingRequests;
 use super::storage::log::cache;
 use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::storage::snapshot_format::SnapshotContent;
@@ -73,6 +75,7 @@ pub struct StateView {
     /// The index of the next entry to apply. It is updated after `published`.
     next_index: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
+    waiting_requests: WaitingRequests,
     membership: watch::Receiver<Arc<Membership>>,
     credentials: watch::Receiver<Arc<ClusterCredentials>>,
     snapshot_wanted: Arc<AtomicBool>,
@@ -130,6 +133,10 @@ impl StateView {
         &self.events
     }
 
+    pub fn waiting_requests(&self) -> &WaitingRequests {
+        &self.waiting_requests
+    }
+
     /// Returns once the condition holds. Fails when the node stops.
     pub async fn wait_until(
         &self,
@@ -163,6 +170,7 @@ pub struct StateMachine {
     published: Arc<ArcSwap<PublishedState>>,
     next_index: watch::Sender<u64>,
     events: Feed<ChangeSet>,
+    waiting_requests: WaitingRequests,
     lease_clock: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
     /// Set by [`StateView::want_snapshot`], and cleared by the next attempt to build a snapshot.
@@ -193,6 +201,7 @@ impl StateMachine {
             published: Arc::default(),
             next_index: watch::Sender::new(0),
             events,
+            waiting_requests: WaitingRequests::default(),
             lease_clock,
             snapshots,
             snapshot_wanted: Arc::default(),
@@ -204,6 +213,7 @@ impl StateMachine {
             published: machine.published.clone(),
             next_index: machine.next_index.subscribe(),
             events: machine.events.clone(),
+            waiting_requests: machine.waiting_requests.clone(),
             membership: machine.membership.subscribe(),
             credentials: machine.credentials.subscribe(),
             snapshot_wanted: machine.snapshot_wanted.clone(),
@@ -265,7 +275,8 @@ impl StateMachine {
         }
         self.publish();
 
-        // Watchers and lease timers learn of a change only once a read would show it.
+        // Waiters, watchers and lease timers learn of a change only once a read would show it.
+        self.waiting_requests.wake(&events.ended_waits);
         self.events.append(events.change_sets);
         self.events.publish();
         self.lease_clock.apply(&events.leases);
@@ -432,6 +443,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         // There are no events for the changes that the snapshot skips, so watchers must resync.
         self.events.restart(self.table.revision() + 1);
+        self.waiting_requests.wake_all();
         Ok(())
     }
 

@@ -26,8 +26,8 @@ use super::{Service, by_deadline};
 use crate::limits::WindowPermit;
 use crate::messages::InboxReader;
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
-    grants_name,
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, QueuedName,
+    WatchFailure, grants_name,
 };
 
 /// The failure of a command that has no response by its deadline, and may have been applied.
@@ -49,6 +49,8 @@ pub struct WriteOptions {
     pub reserves: bool,
     /// `cp`: whether an owner or member that already has the entry keeps its metadata.
     pub keeps_metadata: bool,
+    /// `cp`: whether a registration joins the queue of a name that is taken.
+    pub waits: bool,
 }
 
 impl WriteOptions {
@@ -58,9 +60,9 @@ impl WriteOptions {
         caller: &Principal,
         epoch: Option<LeaseEpoch>,
     ) -> Result<CommandOptions, Forbidden> {
-        let Self { deadline, forward, acks, reserves, keeps_metadata } = self;
+        let Self { deadline, forward, acks, reserves, keeps_metadata, waits } = self;
         let by = caller.lease_scope()?;
-        Ok(CommandOptions { deadline, forward, acks, reserves, by, epoch, keeps_metadata })
+        Ok(CommandOptions { deadline, forward, acks, reserves, by, epoch, keeps_metadata, waits })
     }
 }
 
@@ -113,6 +115,17 @@ impl Service {
             audited.end_command(result.as_ref().map(|reply| &reply.value));
         }
         Ok(result)
+    }
+
+    /// Returns the wait for the outcome of a registration that was queued at this revision.
+    pub fn wait_for_turn<'a>(
+        &'a self,
+        caller: &Principal,
+        waiter: &'a QueuedName,
+        queued_at: Revision,
+    ) -> Result<impl Future<Output = CommandResult<Outcome>> + use<'a>, Forbidden> {
+        caller.check_write(waiter.name.as_str())?;
+        Ok(self.registry(Mode::Cp).wait_for_turn(waiter, queued_at))
     }
 
     /// Applies commands in order, or none if one of them is forbidden.

@@ -115,7 +115,8 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     };
     assert_eq!(excess(&requests, decode), None, "Raft's answers");
 
-    let steps = [LogCommand::from(commands(5)), LogCommand::Expire { leases: vec![3; 40] }];
+    let steps =
+        [LogCommand::from(commands(5)), LogCommand::Expire { leases: vec![3; 40], at: None }];
     let steps = Vec::from_iter((PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).flat_map(|version| {
         steps.each_ref().map(|step| Proposal::encode(step, version).unwrap().bytes().to_vec())
     }));

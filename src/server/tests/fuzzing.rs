@@ -54,6 +54,6 @@ pub fn backup(bytes: &[u8]) {
         && table.check().is_ok()
     {
         let leases = table.leases().map(|lease| lease.number).collect();
-        table.apply_log_command(&LogCommand::Expire { leases }, &mut Events::default());
+        table.apply_log_command(&LogCommand::Expire { leases, at: None }, &mut Events::default());
     }
 }

@@ -1,5 +1,5 @@
-//! Workers that share a semaphore, a pool of shards and a value through the real Rust client,
-//! while workers and servers are killed, paused and partitioned (protocol H5, H6).
+//! Workers that share a lock, a semaphore, a pool of shards and a value through the real Rust
+//! client, while workers and servers are killed, paused and partitioned (protocol C21, H5, H6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Error, Permit, RecipeError, Semaphore, Shard, Shards, SharedConfig, Token,
+    Client, Election, Error, HeldEntry, Permit, RecipeError, Semaphore, Shard, Shards,
+    SharedConfig, Token,
 };
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
@@ -47,6 +48,9 @@ struct UpdateLog {
 #[derive(Default)]
 struct Observed {
     bug: Option<InjectedBug>,
+    locks: Vec<Weak<HeldEntry>>,
+    /// The workers that have held the lock, in order.
+    lock_turns: Vec<usize>,
     /// Each permit with the limit of its holder.
     permits: Vec<(usize, Weak<Permit>)>,
     permits_by_worker: [usize; WORKERS],
@@ -65,6 +69,11 @@ impl Observed {
     fn check(&mut self) -> Result<(), String> {
         self.permits.retain(|(_, permit)| permit.strong_count() > 0);
         self.shards.retain(|(_, shard)| shard.strong_count() > 0);
+
+        self.locks.retain(|held| held.strong_count() > 0);
+        if self.locks.iter().filter_map(Weak::upgrade).filter(|held| held.is_held()).count() > 1 {
+            return Err("two workers hold the lock".to_owned());
+        }
 
         let is_used = |permit: Arc<Permit>| {
             permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit)
@@ -104,6 +113,19 @@ impl Observed {
         }
         shares.sort();
         shares
+    }
+}
+
+/// Takes the lock again and again. The first worker never gives up, and so must never starve.
+async fn hold_lock(client: Client, worker: usize, observed: Shared, mut random: Random) {
+    let election = Election::new(&client, "lock", "worker").unwrap().ttl(TTL);
+    loop {
+        let patience = if worker == 0 { 1e6 } else { random.random_range(0.0..1.5_f64).powi(3) };
+        let Ok(held) = timeout(TTL.mul_f64(patience), election.campaign()).await else { continue };
+        let held = Arc::new(held.unwrap().release_on_drop());
+        lock(&observed).locks.push(Arc::downgrade(&held));
+        lock(&observed).lock_turns.push(worker);
+        sleep(TTL.mul_f64(random.random_range(0.1..0.3))).await;
     }
 }
 
@@ -243,8 +265,10 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
         let observed = observed.clone();
         let mut random = simulation.fork();
         let limit = random.random_range(1..=3);
+        let lock_random = simulation.fork();
         workers[worker].start(move |process| {
             let client = client_of(&urls, &process);
+            tokio::spawn(hold_lock(client.clone(), worker, observed.clone(), lock_random));
             tokio::spawn(hold_permits(client.clone(), worker, limit, observed.clone(), random));
             tokio::spawn(own_shards(client.clone(), worker, observed.clone()));
             tokio::spawn(update_config(client, observed));
@@ -277,6 +301,16 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
         until("the worker gets a permit", async || lock(&observed).permits_by_worker[worker] > 0)
             .await;
     }
+
+    // Between two turns of the patient worker, each other worker has at most one.
+    lock(&observed).lock_turns.clear();
+    let turns_of_first = || lock(&observed).lock_turns.iter().filter(|it| **it == 0).count();
+    for count in 1..=3 {
+        until("the patient worker gets the lock", async || turns_of_first() >= count).await;
+    }
+    let turns = lock(&observed).lock_turns.clone();
+    let waits = Vec::from_iter(turns.split(|worker| *worker == 0).map(<[usize]>::len));
+    assert!(waits[2] < WORKERS, "the patient worker is overtaken: {turns:?}");
 
     workers.iter().for_each(Machine::kill);
     let config =

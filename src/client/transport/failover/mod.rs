@@ -281,7 +281,11 @@ impl Attempts<'_> {
         }
 
         match self.resend {
-            Resend::IfNotApplied | Resend::Always | Resend::Hedged | Resend::Promptly => true,
+            Resend::IfNotApplied
+            | Resend::Always
+            | Resend::Hedged
+            | Resend::Promptly
+            | Resend::Waiting => true,
             Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
         }
     }

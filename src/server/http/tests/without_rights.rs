@@ -154,8 +154,14 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
     let service = Service::new(backends(cp.clone(), cp.clone()));
 
     let deadline = Instant::now() + Duration::from_secs(5);
-    let write =
-        WriteOptions { deadline, forward: true, acks: 1, reserves: true, keeps_metadata: false };
+    let write = WriteOptions {
+        deadline,
+        forward: true,
+        acks: 1,
+        reserves: true,
+        keeps_metadata: false,
+        waits: false,
+    };
     let read = QueryOptions::new(deadline, Consistency::Linearizable);
 
     let name = || "a".parse().unwrap();

@@ -32,8 +32,8 @@ use crate::limits::WindowPermit;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
-    WatchFailure, WatchStream,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
+    QueuedName, Registry, WatchFailure, WatchStream,
 };
 
 /// With `EarlyExpiry`, a lease's TTL is divided by this factor.
@@ -217,6 +217,14 @@ impl Registry for BuggyRegistry {
 
     fn release_when_replicated(&self, permit: WindowPermit) {
         self.inner.release_when_replicated(permit);
+    }
+
+    async fn wait_for_turn(
+        &self,
+        waiter: &QueuedName,
+        queued_at: Revision,
+    ) -> Result<Reply<Outcome>, CommandFailure> {
+        self.inner.wait_for_turn(waiter, queued_at).await
     }
 
     async fn query(

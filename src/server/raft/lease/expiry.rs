@@ -17,8 +17,8 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use quorate_api::injected;
 use quorate_api::injected_bugs::InjectedBugs;
+use quorate_api::{UnixMillis, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -201,8 +201,8 @@ impl LeaseExpiry {
         // A lease with too many entries for one log entry is always selected alone. This log
         // command begins its deletion, and `finish_deletions` completes it.
         let log_command = match leases[..] {
-            [lease] if self.needs_several_log_entries(lease) => release_command(lease),
-            _ => LogCommand::Expire { leases: leases.clone() },
+            [lease] if self.needs_several_log_entries(lease) => self.release_command(lease),
+            _ => LogCommand::Expire { leases: leases.clone(), at: self.wall_time() },
         };
 
         match propose_internal(&self.raft, term, &log_command).await {
@@ -236,7 +236,10 @@ impl LeaseExpiry {
             let next = self.view.now().table.ending().first();
             match next {
                 Some(lease) => {
-                    if propose_internal(&self.raft, term, &release_command(lease)).await.is_err() {
+                    if propose_internal(&self.raft, term, &self.release_command(lease))
+                        .await
+                        .is_err()
+                    {
                         sleep(EXPIRY_RETRY_DELAY).await;
                     }
                 }
@@ -244,9 +247,13 @@ impl LeaseExpiry {
             }
         }
     }
-}
 
-/// Returns the log command that deletes as many of a lease's entries as one log entry may.
-fn release_command(lease: u64) -> LogCommand {
-    LogCommand::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
+    /// Returns the log command that deletes as many of a lease's entries as one log entry may.
+    fn release_command(&self, lease: u64) -> LogCommand {
+        LogCommand::Release { lease, entries_max: EXPIRE_RELEASES_MAX, at: self.wall_time() }
+    }
+
+    fn wall_time(&self) -> Option<UnixMillis> {
+        Some(UnixMillis(self.env.clock.wall_ms()))
+    }
 }

@@ -32,7 +32,7 @@ use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
-use crate::raft::table::GROWTH_FACTOR_MAX;
+use crate::raft::table::{GROWTH_FACTOR_MAX, WaiterSizes};
 use crate::raft::types::version_of;
 use crate::registry::CommandFailure;
 
@@ -199,8 +199,14 @@ impl CommandAdmission {
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
                 // A proposal has one write until it is merged.
-                let by = log_command.writes().first().and_then(|write| write.by.as_ref());
-                let growth = Growth::of(actions, by, table);
+                let write = log_command.writes().first();
+                let by = write.and_then(|write| write.by.as_ref());
+                let growth = match actions.clone().find_map(Action::lease_bound_to) {
+                    Some(lease) if write.is_some_and(|write| write.waits) => {
+                        Growth::of(actions, by, &WaiterSizes(table, lease))
+                    }
+                    _ => Growth::of(actions, by, table),
+                };
                 self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };

@@ -11,7 +11,7 @@
 //!
 //! Before a batch starts, more requests get a chance to join it, in one of two ways. By default,
 //! the batcher only yields to other tasks a few times. With a [`BatchTimer`], it waits for
-//! milliseconds if requests are frequent.
+//! milliseconds if requests are frequent, and their clients are not slowed down by that.
 //!
 //! Forwarded commands, proposals, reads and keep-alives all use this.
 
@@ -30,7 +30,7 @@ const QUEUE_LEN_MAX: usize = 64 * 1024;
 /// The time for which a running batch holds up the next one. After that, both run concurrently, in
 /// case a peer never responds.
 const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
-/// A batch without a timer starts once this many yields have brought no new request.
+/// A batch that no timer delays starts once this many yields have brought no new request.
 const IDLE_YIELDS_MAX: usize = 3;
 
 /// A queue of requests, which a task executes in batches until the queue is dropped. Each request
@@ -216,14 +216,11 @@ impl<Request: Send + 'static, Response: Send + 'static> Collector<Request, Respo
 
     /// Gives further requests a chance to join the batch of one that has just arrived.
     async fn wait_for_more(&mut self) {
-        let now_ms = self.now_ms();
-        let Some(timer) = &mut self.limits.timer else {
-            return self.yield_to_callers().await;
-        };
-
-        let due_ms = timer.add_request(now_ms);
-        if due_ms > now_ms {
-            sleep_until(self.timer_epoch + Duration::from_millis(due_ms)).await;
+        match &self.limits.timer {
+            Some(timer) if timer.due_ms() > self.now_ms() => {
+                sleep_until(self.timer_epoch + Duration::from_millis(timer.due_ms())).await;
+            }
+            Some(_) | None => self.yield_to_callers().await,
         }
     }
 

@@ -8,6 +8,7 @@
 //! - [`quorum_disks`]: how much space the disks of a quorum have
 //! - [`propose`]: writes commands to the Raft log
 //! - [`reads`]: when this node's state is new enough for a linearizable read
+//! - [`waits`]: requests that wait in the queue of a name
 //! - [`history`]: where a client's position is in this node's history
 //! - [`watch`]: streams of changes
 //! - [`state_pages`]: the entries with which such a stream may begin
@@ -22,4 +23,5 @@ pub mod quorum_disks;
 pub mod reads;
 pub mod router;
 mod state_pages;
+pub mod waits;
 pub mod watch;

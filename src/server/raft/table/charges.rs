@@ -1,8 +1,8 @@
 //! Tracks how much of the table's memory each credential uses (protocol M2).
 //!
 //! Tenants share one table, and one tenant that leaks entries must not fill it for all. So each
-//! live lease and its entries are *charged* to the credential that created the lease: their
-//! estimated bytes are added to its total. The leader reads these totals before it admits a
+//! live lease, its entries and its waiters are *charged* to the credential that created the lease:
+//! their estimated bytes are added to its total. The leader reads these totals before it admits a
 //! command. Entries without a lease are charged to no credential.
 //!
 //! ```text
@@ -16,10 +16,10 @@
 //! recomputed from the rest of the table.
 
 use quorate_api::memory::TableAccount;
-use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Page};
+use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Name, Page};
 
-use super::Table;
 use super::packed::PackedMap;
+use super::{Table, Turn, Waiter};
 use crate::limits::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
 
 /// The approximate size of each kind of row, without its strings.
@@ -49,7 +49,7 @@ pub(super) fn with_overhead(row_bytes: usize) -> usize {
 ///   snapshot would enforce other limits than one that has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Charges {
-    /// The bytes of the entries, by the number of their lease. Leases without entries are absent.
+    /// The bytes of the entries and waiters, by the number of their lease, unless they are zero.
     entry_bytes: PackedMap<u64, usize>,
     /// The number of leases and the bytes of each credential.
     ledger: LeaseLedger,
@@ -100,7 +100,25 @@ fn size_of_entry(entry: &Entry) -> usize {
     Table::entry_bytes(&entry.holder, &entry.meta, entry.lease.as_ref())
 }
 
+/// A waiter costs as much as the entry that it will become, so a grant needs no further room.
+fn size_of_waiter(name: &Name, waiter: &Waiter) -> usize {
+    let holder = Holder::Owner(name.clone(), waiter.owner.clone());
+    Table::entry_bytes(&holder, &waiter.meta, Some(&waiter.lease))
+}
+
 impl Table {
+    /// Applies `adjust` to the bytes that are charged to a waiter's lease, and to the waiter's size.
+    pub(super) fn charge_waiter(
+        &mut self,
+        name: &Name,
+        waiter: &Waiter,
+        adjust: fn(usize, usize) -> usize,
+    ) {
+        let lease = self.leases.get(&waiter.lease).expect("a waiter's lease is live");
+        let adjust = |bytes| adjust(bytes, size_of_waiter(name, waiter));
+        self.charges.adjust_entry_bytes(lease.number, &lease.credential, adjust);
+    }
+
     /// Returns the size of the table, and the share of each credential.
     pub(crate) fn usage(&self) -> TableUsage {
         TableUsage { bytes: self.bytes(), garbage: 0, leases: self.charges.ledger.clone() }
@@ -155,6 +173,12 @@ impl Table {
                 charges.adjust_entry_bytes(number, &info.credential, |_| bytes);
             }
         }
+
+        for ((name, _), waiter) in self.queues.waiters.iter() {
+            let Some(lease) = self.leases.get(&waiter.lease) else { continue };
+            let add = |bytes| bytes + size_of_waiter(&name, &waiter);
+            charges.adjust_entry_bytes(lease.number, &lease.credential, add);
+        }
         charges
     }
 }
@@ -195,5 +219,40 @@ impl SizedTable for Table {
     fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
         let (_, info) = self.lease_info(lease).ok()?;
         Some(TableAccount::Leases(info.credential))
+    }
+}
+
+/// The table, for estimating the growth by a registration that waits under a lease. It does not
+/// replace the entry of another owner, but only its own entry, or its own place in the queue.
+pub struct WaiterSizes<'a>(pub &'a Table, pub &'a LeaseId);
+
+impl SizedTable for WaiterSizes<'_> {
+    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
+        Table::entry_bytes(holder, meta, lease)
+    }
+
+    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
+        Table::lease_bytes(lease, credential)
+    }
+
+    fn new_group_bytes(&self, holder: &Holder) -> usize {
+        self.0.new_group_bytes(holder)
+    }
+
+    fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
+        let Self(table, lease) = *self;
+        let Holder::Owner(name, owner) = holder else { return None };
+        match table.turn(name, owner, lease) {
+            Turn::Granted(entry) => Some(entry),
+            Turn::Queued { meta, .. } => {
+                let holder = holder.clone();
+                Some(Entry { holder, meta, lease: Some(lease.clone()), ..table.name(name)? })
+            }
+            Turn::Absent => None,
+        }
+    }
+
+    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
+        self.0.live_lease_account(lease)
     }
 }

@@ -140,8 +140,8 @@ impl Table {
         self.add_revision(changes, events);
     }
 
-    /// Removes a live lease and its charges, but not its entries. Returns the first changes of the
-    /// next revision, which the caller must add.
+    /// Removes a live lease, its waiters and its charges, but not its entries. Returns the first
+    /// changes of the next revision, which the caller must add.
     fn remove_lease(
         &mut self,
         number: u64,
@@ -150,6 +150,7 @@ impl Table {
     ) -> Vec<Change> {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
         self.charges.remove_lease(number, &lease, &ended.credential);
+        self.queues.remove_lease(number, events);
         events.leases.push(LeaseEvent::Ended { number });
 
         // Watchers see an expiry as a change of its own, and a revocation only through the entries.

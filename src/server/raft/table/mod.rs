@@ -20,6 +20,7 @@
 //!
 //! - [`names`], [`groups`]: registering and joining
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
+//! - [`queues`]: waiting for a name
 //! - [`charges`]: how much memory each credential uses
 //! - [`queries`]: read-only queries
 //! - [`sections`]: the table as plain rows, for snapshots
@@ -32,6 +33,7 @@ mod leases;
 mod names;
 mod packed;
 mod queries;
+mod queues;
 mod rows;
 mod sections;
 
@@ -45,6 +47,7 @@ use groups::Groups;
 use lease_commands::Release;
 use leases::Leases;
 use packed::PackedMap;
+use queues::Queues;
 use quorate_api::{
     Action, Change, ChangeSet, Command, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name, NodeId,
     Outcome, Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
@@ -54,8 +57,9 @@ use serde::{Deserialize, Serialize};
 use super::log_command::{CommandResult, LogCommand, Write};
 use crate::credentials::ClusterCredentials;
 
-pub use charges::GROWTH_FACTOR_MAX;
+pub use charges::{GROWTH_FACTOR_MAX, WaiterSizes};
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
+pub use queues::{Turn, Waiter};
 pub use sections::{Row, Section, TableBuilder};
 
 /// The highest revision of a valid table, so that later revisions cannot overflow.
@@ -82,7 +86,7 @@ const CHECKED_LEN_MAX: usize = 512;
 ///   fencing token. Otherwise a name would outlive its holder, or be deleted with another holder's
 ///   lease.
 /// - A group exists only while it has members.
-/// - The invariants of [`Leases`] and [`Charges`] hold.
+/// - The invariants of [`Leases`], [`Queues`] and [`Charges`] hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     /// The revision of the last change, or 0 before the first.
@@ -90,6 +94,7 @@ pub struct Table {
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
+    queues: Queues,
     /// The memory use of each credential, which is derived from the other fields.
     charges: Charges,
     /// They have limits of their own, so a full table admits a revocation. Their changes add no
@@ -139,6 +144,8 @@ pub struct Events {
     /// One set for each revision, without gaps. A set is empty if no entry changed.
     pub change_sets: Vec<ChangeSet>,
     pub leases: Vec<LeaseEvent>,
+    /// The tickets of the waiters that have left their queues, with or without the name.
+    pub ended_waits: Vec<u64>,
 }
 
 /// The creation or deletion of a lease, for the leader's lease timers.
@@ -176,9 +183,10 @@ impl Table {
         self.leases.live_len()
     }
 
-    /// Returns the approximate memory usage of the entries and live leases, in bytes.
+    /// Returns the approximate memory usage of the entries, live leases and waiters, in bytes.
     pub fn bytes(&self) -> usize {
-        with_overhead(self.names.bytes() + self.groups.bytes() + self.leases.bytes())
+        let entry_bytes = self.names.bytes() + self.groups.bytes();
+        with_overhead(entry_bytes + self.leases.bytes() + self.queues.bytes())
     }
 
     /// Returns the visible entry of a holder's name or membership. For a name, the holder's owner
@@ -222,13 +230,16 @@ impl Table {
                     self.apply_write(write, &mut results, events);
                 }
             }
-            LogCommand::Expire { leases } => {
+            LogCommand::Expire { leases, at } => {
+                // A waiter whose lease expires in this step must not get a name first.
                 for number in leases {
                     self.expire(*number, events);
                 }
+                self.serve_queues(change_sets_before, *at, events);
             }
-            LogCommand::Release { lease, entries_max } => {
+            LogCommand::Release { lease, entries_max, at } => {
                 self.release_entries(*lease, *entries_max, events);
+                self.serve_queues(change_sets_before, *at, events);
             }
             LogCommand::Credentials(edits) => {
                 let credentials = Arc::make_mut(&mut self.credentials);
@@ -258,6 +269,7 @@ impl Table {
         };
 
         for command in &write.commands {
+            let change_sets_before = events.change_sets.len();
             let outcome = match (&fenced, &command.action) {
                 // Deleting what has gone with its lease still succeeds, and changes nothing.
                 (Some(Rejection::LeaseExpired), Action::RevokeLease { .. }) => {
@@ -275,12 +287,13 @@ impl Table {
                 }
                 (None, action) => match self.check_lease_rules(write, action) {
                     Ok(()) if write.keeps_metadata => {
-                        self.apply(&self.with_kept_meta(command), events)
+                        self.apply_in_turn(&self.with_kept_meta(command), write.waits, events)
                     }
-                    Ok(()) => self.apply(command, events),
+                    Ok(()) => self.apply_in_turn(command, write.waits, events),
                     Err(rejection) => Outcome::Rejected(rejection),
                 },
             };
+            self.serve_queues(change_sets_before, Some(command.at), events);
             results.push(CommandResult { outcome, revision: self.revision });
         }
     }
@@ -333,7 +346,8 @@ impl Table {
         Ok(())
     }
 
-    /// Applies one command. A rejected command changes nothing, not even the revision.
+    /// Applies one command, regardless of the queues. A rejected command changes nothing, not even
+    /// the revision.
     pub fn apply(&mut self, command: &Command, events: &mut Events) -> Outcome {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
@@ -409,6 +423,7 @@ impl Table {
         // The full check reads every row. To keep log commands cheap, it skips large tables, and
         // checks a small table of n rows only about every n revisions.
         let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
+        let len = len + self.queues.waiters.len();
         let period = len.next_power_of_two() as u64;
         let is_due = revision_before / period != self.revision / period;
         if len <= CHECKED_LEN_MAX && is_due {
@@ -436,6 +451,7 @@ impl Table {
     fn check_consistency(&self) -> Result<(), &'static str> {
         self.leases.check(self.revision)?;
         self.check_grants()?;
+        self.check_queues()?;
 
         if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
             return Err("a group has no members");

@@ -183,7 +183,7 @@ impl Table {
     }
 
     /// Gives a name to a new grant, which replaces any previous one.
-    fn grant_name(
+    pub(super) fn grant_name(
         &mut self,
         name: &Name,
         owner: &Owner,

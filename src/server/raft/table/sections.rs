@@ -1,7 +1,7 @@
 //! The table as plain rows, from which the formats write a snapshot, and build a table again.
 //!
-//! Each map of the table is a *section*. The sizes of the groups and the charges have no rows,
-//! because they are recomputed.
+//! Each map of the table is a *section*. The sizes of the groups, the index of the waiters and the
+//! charges have no rows, because they are recomputed.
 
 use std::io;
 
@@ -11,6 +11,7 @@ use super::charges::Charges;
 use super::groups::Groups;
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
 use super::packed::PackedBuilder;
+use super::queues::{Queues, Waiter};
 use super::{Grant, Table};
 use crate::credentials::ClusterCredentials;
 
@@ -26,10 +27,11 @@ pub enum Section {
     Ended,
     EndedAt,
     Ending,
+    Waiters,
 }
 
 impl Section {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Names,
         Self::Members,
         Self::Leases,
@@ -39,6 +41,7 @@ impl Section {
         Self::Ended,
         Self::EndedAt,
         Self::Ending,
+        Self::Waiters,
     ];
 }
 
@@ -60,6 +63,8 @@ pub enum Row {
     EndedAt(u64, LeaseId),
     /// The number and id of a lease that still has entries to release.
     Ending(u64, LeaseId, LeaseEnd),
+    /// A name, and one of its waiters with its ticket.
+    Waiter(Name, u64, Waiter),
 }
 
 impl Table {
@@ -86,6 +91,12 @@ impl Table {
             Section::Ending => {
                 Box::new(ending.0.iter().map(|(number, (id, end))| Row::Ending(number, id, end)))
             }
+            Section::Waiters => Box::new(
+                self.queues
+                    .waiters
+                    .iter()
+                    .map(|((name, ticket), it)| Row::Waiter(name, ticket, it)),
+            ),
         }
     }
 
@@ -113,6 +124,7 @@ impl Table {
             Section::Ended => self.leases.ended.len(),
             Section::EndedAt => self.leases.ended_at.len(),
             Section::Ending => self.leases.ending.0.len(),
+            Section::Waiters => self.queues.waiters.len(),
         }
     }
 
@@ -138,6 +150,7 @@ pub struct TableBuilder {
     ended: PackedBuilder<LeaseId, u64>,
     ended_at: PackedBuilder<u64, LeaseId>,
     ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
+    waiters: PackedBuilder<(Name, u64), Waiter>,
     pub credentials: ClusterCredentials,
 }
 
@@ -156,6 +169,7 @@ impl TableBuilder {
             Row::Ended(id, at) => self.ended.push(&id, &at),
             Row::EndedAt(at, id) => self.ended_at.push(&at, &id),
             Row::Ending(number, id, end) => self.ending.push(&number, &(id, end)),
+            Row::Waiter(name, ticket, waiter) => self.waiters.push(&(name, ticket), &waiter),
         };
         if is_in_order { Ok(()) } else { Err(io::Error::other("a row is out of order")) }
     }
@@ -185,19 +199,21 @@ impl TableBuilder {
 
     pub fn finish(mut self, revision: u64) -> Table {
         self.end_group();
+        let leases = Leases {
+            live: self.leases.finish(),
+            ids: self.lease_ids.finish(),
+            bound: self.bindings.finish(),
+            tokens: self.tokens.finish(),
+            ended: self.ended.finish(),
+            ended_at: self.ended_at.finish(),
+            ending: EndingLeases(self.ending.finish()),
+        };
         let table = Table {
             revision,
             names: self.names.finish(),
             groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
-            leases: Leases {
-                live: self.leases.finish(),
-                ids: self.lease_ids.finish(),
-                bound: self.bindings.finish(),
-                tokens: self.tokens.finish(),
-                ended: self.ended.finish(),
-                ended_at: self.ended_at.finish(),
-                ending: EndingLeases(self.ending.finish()),
-            },
+            queues: Queues::new(self.waiters.finish(), &leases),
+            leases,
             charges: Charges::default(),
             credentials: self.credentials.into(),
         };

@@ -182,8 +182,8 @@ fn steps_of_version_3_have_their_golden_bytes() {
         ("LogCommand::CommandBy", write(Some("team"), 1, true)),
         ("LogCommand::BatchBy", write(Some("team"), 2, true)),
         ("LogCommand::Revoke", revoke_later("w1", Some("team"))),
-        ("LogCommand::Expire", LogCommand::Expire { leases: vec![5, 300] }),
-        ("LogCommand::Release", LogCommand::Release { lease: 5, entries_max: 10_000 }),
+        ("LogCommand::Expire", LogCommand::Expire { leases: vec![5, 300], at: None }),
+        ("LogCommand::Release", LogCommand::Release { lease: 5, entries_max: 10_000, at: None }),
         ("LogCommand::StrictBatch", write(Some("team"), 2, false)),
     ];
     add_log_commands(&mut golden, v3::VERSION, steps);
@@ -276,8 +276,8 @@ fn steps_of_version_4_have_their_golden_bytes() {
     let batch = Write::new([join("m", None), join("n", None)].map(command).to_vec(), None, None);
     let mut steps = variants!(LogCommand {
         Writes => LogCommand::Writes(vec![with_epoch(join("m", Some("w1"))), batch]),
-        Expire => LogCommand::Expire { leases: vec![5, 300] },
-        Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
+        Expire => LogCommand::Expire { leases: vec![5, 300], at: None },
+        Release => LogCommand::Release { lease: 5, entries_max: 10_000, at: None },
         Credentials => LogCommand::Credentials(credential_edits()),
     });
     steps.push(("a large revocation", revoke_later("w1", Some("team"))));
@@ -288,6 +288,11 @@ fn steps_of_version_4_have_their_golden_bytes() {
     let first = Write::new(vec![command(join("m", None))], None, None);
     steps.push(("a first write", Write { first_revision: Some(1 << 50), ..first.clone() }.into()));
     steps.push(("a write that keeps metadata", Write { keeps_metadata: true, ..first }.into()));
+    let waiter = Write::new(vec![command(register("billing", "a", Some("l")))], None, None);
+    steps.push(("a write that waits", Write { waits: true, ..waiter }.into()));
+    let at = Some(UnixMillis(1_700_000_000_000));
+    steps.push(("an expiry with its time", LogCommand::Expire { leases: vec![5], at }));
+    steps.push(("a release with its time", LogCommand::Release { lease: 5, entries_max: 7, at }));
     add_log_commands(&mut golden, v4::VERSION, steps);
     golden.check();
 }
@@ -295,7 +300,7 @@ fn steps_of_version_4_have_their_golden_bytes() {
 /// A later release must be able to add optional fields, and to read the records that lack them.
 #[test]
 fn a_record_of_version_4_may_have_further_fields() {
-    let release = LogCommand::Release { lease: 5, entries_max: 7 };
+    let release = LogCommand::Release { lease: 5, entries_max: 7, at: None };
     let mut bytes = Proposal::encode(&release, v4::VERSION).unwrap().bytes().to_vec();
     assert_eq!(bytes[4..], [0x83, 2, 5, 7], "an array of the variant and two fields");
 
@@ -422,7 +427,7 @@ fn add_raft_responses(golden: &mut Golden) {
         TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
     responses.extend([
-        ("entries that do not follow", RaftResponse::Append(AppendResponse::Conflict)),
+        ("entries that do not follow", RaftResponse::Append(AppendResponse::Conflict(None))),
         ("entries of a former leader", RaftResponse::Append(AppendResponse::HigherVote(later))),
         ("a transfer by a former leader", RaftResponse::Transfer(Err(changed))),
         ("a transfer to a node that is behind", RaftResponse::Transfer(Err(behind))),
@@ -545,6 +550,7 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
         LeaseForeign => Rejection::LeaseForeign,
         MemberLeased => Rejection::MemberLeased { current: entry() },
         EpochStale => Rejection::EpochStale { epoch: 5 },
+        Queued => Rejection::Queued { current: entry() },
     })
 }
 
@@ -552,7 +558,9 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
 fn add_outcomes(golden: &mut Golden) {
     add_frozen(golden, outcomes(Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) })));
     let mut rejections = rejections();
-    rejections.retain(|(_, rejection)| !matches!(rejection, Rejection::EpochStale { .. }));
+    rejections.retain(|(_, rejection)| {
+        !matches!(rejection, Rejection::EpochStale { .. } | Rejection::Queued { .. })
+    });
     add_frozen(golden, rejections);
 
     let member = Holder::Member(text("workers"), text("m"));

@@ -129,7 +129,7 @@ impl TestCluster {
     fn tick(&mut self) {
         self.now_ms += TICK_MS;
         if let Some(leases) = self.in_flight.take() {
-            self.apply(&LogCommand::Expire { leases });
+            self.apply(&LogCommand::Expire { leases, at: None });
         }
 
         let now = self.now();
@@ -189,7 +189,7 @@ impl TestCluster {
             self.in_flight = inherited;
         } else {
             if let Some(leases) = inherited {
-                self.apply(&LogCommand::Expire { leases });
+                self.apply(&LogCommand::Expire { leases, at: None });
             }
             self.begin_timers();
         }
@@ -429,7 +429,7 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
         let checked_at = now.max(next_check);
         let mut events = Events::default();
         table.apply_log_command(
-            &LogCommand::Expire { leases: timers.take_due(checked_at, |_| 0) },
+            &LogCommand::Expire { leases: timers.take_due(checked_at, |_| 0), at: None },
             &mut events,
         );
 

@@ -126,7 +126,7 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
     };
 
     // The expiry is accepted while the node leads in the term that it names.
-    let expiry = LogCommand::Expire { leases: vec![7] };
+    let expiry = LogCommand::Expire { leases: vec![7], at: None };
     let first = lead_after(0).await;
     propose_internal(&raft, first, &expiry).await.unwrap();
 

@@ -197,7 +197,10 @@ fn forge_numbers(bytes: &[u8]) {
             {
                 accepted += 1;
                 let leases = table.leases().map(|lease| lease.number).collect();
-                table.apply_log_command(&LogCommand::Expire { leases }, &mut Events::default());
+                table.apply_log_command(
+                    &LogCommand::Expire { leases, at: None },
+                    &mut Events::default(),
+                );
                 broken.extend(table.check().err().map(|error| (at, number, error)));
             }
         }

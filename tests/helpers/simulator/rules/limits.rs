@@ -113,7 +113,7 @@ impl Rule for ClientLimits {
             let clients = self.of(*id);
             let expected = ClientInsight {
                 connections: clients.connections.len() as u64,
-                streams: clients.shares(|it| it.has_stream).total() as u64,
+                streams: clients.stream_shares().total() as u64,
                 ..ClientInsight::default()
             };
             let counted = node.client_insight();
@@ -196,9 +196,10 @@ impl ServerClients {
         self.shares(|it| it.has_grown).of(tenant) > 0
     }
 
-    /// Counts a watch from its request, because the server does so too.
+    /// Counts a watch or a wait from its request, because the server does so too.
     fn stream_shares(&self) -> Shares<'_> {
-        let is_watch = |request: &Arc<Request>| request.route() == ["watch"];
+        let is_watch =
+            |request: &Arc<Request>| request.route() == ["watch"] || wait_ms(request).is_some();
         self.shares(|it| it.has_stream || it.request.as_ref().is_some_and(is_watch))
     }
 
@@ -224,7 +225,8 @@ impl ServerClients {
             return Some(format!("{connections} connections"));
         }
 
-        let requests = self.shares(|it| it.request.as_ref().is_some_and(|it| it.path[0] == "v1"));
+        let is_counted = |it: &Arc<Request>| it.path[0] == "v1" && wait_ms(it).is_none();
+        let requests = self.shares(|it| it.request.as_ref().is_some_and(is_counted));
         let has_credentials = config.security.fixed_credentials.is_some();
         let share = if has_credentials { config.max_in_flight / 2 } else { config.max_in_flight };
         let (tenant, count) = requests.0.into_iter().find(|(_, count)| *count > share)?;
@@ -298,11 +300,16 @@ fn limited_config(world: &World, server: NodeId) -> Option<&Config> {
     (config.max_streams.is_some() && config.security.max_connections.is_some()).then_some(config)
 }
 
+/// Returns the time for which a request may wait in the queue of a name.
+fn wait_ms(request: &Request) -> Option<u64> {
+    request.content.header("quorate-wait")?.parse().ok()
+}
+
 fn check_deadline(world: &World, response: &Response) -> anyhow::Result<()> {
     let request = &response.request;
     let Some(received_ms) = request.received_ms.get() else { return Ok(()) };
     let asked_ms = request.parameter("timeout_ms").and_then(|text| text.parse().ok());
-    let timeout_ms = asked_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
+    let timeout_ms = asked_ms.unwrap_or(DEFAULT_TIMEOUT_MS) + wait_ms(request).unwrap_or(0);
 
     // A server's clock may run slow by 2 %.
     let taken_ms = world.now_ms - received_ms;

@@ -11,6 +11,7 @@
 //! - [`handovers`]: faults that begin while a leader hands over
 //! - [`successors`]: the voter that a leader chooses, by its disk and its lag
 //! - [`regions`]: the round trips that requests take between distant servers
+//! - [`queues`]: clients that wait for a name of `cp`
 //! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
 //! - [`busy_ap`]: contested names and leases of `ap` under each kind of fault
 //! - [`thin_links`]: small requests beside another tenant's flood of large ones
@@ -48,6 +49,7 @@ mod memory;
 pub mod nodes;
 mod old_copies;
 mod one_cluster;
+mod queues;
 mod raft;
 mod recipes;
 mod recovery;

@@ -70,8 +70,10 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
             debug_assert!(writes.len() <= 1, "{} writes need version 4", writes.len());
             freeze_write(writes.pop().unwrap_or_default())
         }
-        LogCommand::Expire { leases } => LogCommandV3::Expire { leases },
-        LogCommand::Release { lease, entries_max } => LogCommandV3::Release { lease, entries_max },
+        LogCommand::Expire { leases, at: _ } => LogCommandV3::Expire { leases },
+        LogCommand::Release { lease, entries_max, at: _ } => {
+            LogCommandV3::Release { lease, entries_max }
+        }
         LogCommand::Credentials(_) => unreachable!("credentials need version 4"),
     };
 
@@ -87,12 +89,13 @@ fn freeze_write(write: Write) -> LogCommandV3 {
         epoch,
         first_revision,
         keeps_metadata,
+        waits,
         defers_release,
         detaches_members,
     } = write;
     debug_assert_eq!(
-        (epoch, first_revision, keeps_metadata),
-        (None, None, false),
+        (epoch, first_revision, keeps_metadata, waits),
+        (None, None, false, false),
         "these fields need version 4"
     );
 
@@ -137,8 +140,10 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
             let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
             Write { commands, defers_release: true, ..Write::default() }.into()
         }
-        LogCommandV3::Expire { leases } => LogCommand::Expire { leases },
-        LogCommandV3::Release { lease, entries_max } => LogCommand::Release { lease, entries_max },
+        LogCommandV3::Expire { leases } => LogCommand::Expire { leases, at: None },
+        LogCommandV3::Release { lease, entries_max } => {
+            LogCommand::Release { lease, entries_max, at: None }
+        }
         LogCommandV3::Unused => return Err(Damage("it has an unknown variant".to_owned())),
     })
 }

@@ -62,6 +62,7 @@ pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result
                 Row::Ending(number, id, end) => {
                     put(output, (number, id, Freeze(&EndReason::from(*end))))?
                 }
+                Row::Waiter(..) => unreachable!("version 3 has no section of waiters"),
             }
         }
     }
@@ -109,6 +110,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
                     }
                     _ => return Err(io::Error::other("a lease has ended for an unknown reason")),
                 },
+                Section::Waiters => unreachable!("version 3 has no section of waiters"),
             };
             table.push(row)?;
         }

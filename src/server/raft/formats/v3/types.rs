@@ -236,6 +236,10 @@ enum RejectionV3 {
     EpochStale {
         epoch: u64,
     },
+    #[serde(skip)]
+    Queued {
+        current: Entry,
+    },
 }
 
 #[derive(Serialize, Deserialize)]

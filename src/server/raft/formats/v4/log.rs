@@ -71,11 +71,15 @@ enum LogRecord<'a> {
         first_revision: Option<u64>,
         #[n(5)]
         keeps_metadata: Option<bool>,
+        #[n(6)]
+        waits: Option<bool>,
     },
     #[n(1)]
     Expire {
         #[n(0)]
         leases: Vec<u64>,
+        #[n(1)]
+        at: Option<u64>,
     },
     #[n(2)]
     Release {
@@ -83,6 +87,8 @@ enum LogRecord<'a> {
         lease: u64,
         #[n(1)]
         entries_max: u64,
+        #[n(2)]
+        at: Option<u64>,
     },
     #[n(3)]
     Credentials(#[n(0)] Vec<EditRecord>),
@@ -201,11 +207,11 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
                 append(&write_record(write), bytes);
             }
         }
-        LogCommand::Expire { leases } => {
-            append(&LogRecord::Expire { leases: leases.clone() }, bytes);
+        LogCommand::Expire { leases, at } => {
+            append(&LogRecord::Expire { leases: leases.clone(), at: at.map(|at| at.0) }, bytes);
         }
-        &LogCommand::Release { lease, entries_max } => {
-            append(&LogRecord::Release { lease, entries_max }, bytes);
+        &LogCommand::Release { lease, entries_max, at } => {
+            append(&LogRecord::Release { lease, entries_max, at: at.map(|at| at.0) }, bytes);
         }
         LogCommand::Credentials(edits) => {
             append(&LogRecord::Credentials(edits.iter().cloned().map(Into::into).collect()), bytes);
@@ -220,6 +226,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         epoch,
         first_revision,
         keeps_metadata,
+        waits,
         defers_release,
         detaches_members,
     } = write;
@@ -236,6 +243,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         defers_release: defers_release.then_some(true),
         first_revision: *first_revision,
         keeps_metadata: keeps_metadata.then_some(true),
+        waits: waits.then_some(true),
     }
 }
 
@@ -269,20 +277,22 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 defers_release,
                 first_revision,
                 keeps_metadata,
+                waits,
             } => writes.push(Write {
                 commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
                 by: optional_text(by)?,
                 epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
                 first_revision,
                 keeps_metadata: keeps_metadata.unwrap_or(false),
+                waits: waits.unwrap_or(false),
                 defers_release: defers_release.unwrap_or(false),
                 detaches_members: false,
             }),
-            LogRecord::Expire { leases } if is_only_record => {
-                return Ok(LogCommand::Expire { leases });
+            LogRecord::Expire { leases, at } if is_only_record => {
+                return Ok(LogCommand::Expire { leases, at: at.map(UnixMillis) });
             }
-            LogRecord::Release { lease, entries_max } if is_only_record => {
-                return Ok(LogCommand::Release { lease, entries_max });
+            LogRecord::Release { lease, entries_max, at } if is_only_record => {
+                return Ok(LogCommand::Release { lease, entries_max, at: at.map(UnixMillis) });
             }
             LogRecord::Credentials(edits) if is_only_record => {
                 let edits = edits.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;

@@ -93,6 +93,11 @@ enum OutcomeRecord<'a> {
         #[n(0)]
         epoch: u64,
     },
+    #[n(17)]
+    Queued {
+        #[b(0)]
+        current: EntryRecord<'a>,
+    },
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
@@ -177,6 +182,7 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                     Self::MemberLeased { current: current.into() }
                 }
                 Rejection::EpochStale { epoch } => Self::EpochStale { epoch: *epoch },
+                Rejection::Queued { current } => Self::Queued { current: current.into() },
             },
         }
     }
@@ -220,6 +226,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
                 Rejection::MemberLeased { current: current.try_into()? }
             }
             Record::EpochStale { epoch } => Rejection::EpochStale { epoch },
+            Record::Queued { current } => Rejection::Queued { current: current.try_into()? },
         };
         Ok(Self::Rejected(rejection))
     }

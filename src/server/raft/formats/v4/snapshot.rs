@@ -12,7 +12,7 @@ use crate::credentials::CredentialEdit;
 use crate::raft::formats::Damage;
 use crate::raft::formats::pieces::{PieceReader, PieceWriter};
 use crate::raft::storage::snapshot_format::SnapshotContent;
-use crate::raft::table::{Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder};
+use crate::raft::table::{Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder, Waiter};
 use crate::raft::types::RemovedNodes;
 
 /// The first byte of a snapshot.
@@ -113,6 +113,23 @@ enum RowRecord<'a> {
     },
     #[n(10)]
     Credentials(#[n(0)] EditRecord),
+    #[n(11)]
+    Waiter {
+        #[b(0)]
+        name: &'a str,
+        #[n(1)]
+        ticket: u64,
+        #[b(2)]
+        owner: &'a str,
+        #[b(3)]
+        lease: &'a str,
+        #[n(4)]
+        node: u64,
+        #[n(5)]
+        since: u64,
+        #[b(6)]
+        meta: Option<&'a str>,
+    },
 }
 
 #[derive(Encode, Decode)]
@@ -214,6 +231,15 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
                 let is_revoked = *end == LeaseEnd::Revoked;
                 Self::Ending { number: *number, id: id.as_str(), is_revoked }
             }
+            Row::Waiter(name, ticket, Waiter { owner, meta, lease, node, since }) => Self::Waiter {
+                name: name.as_str(),
+                ticket: *ticket,
+                owner: owner.as_str(),
+                lease: lease.as_str(),
+                node: *node,
+                since: since.0,
+                meta: meta_text(meta),
+            },
         }
     }
 }
@@ -249,6 +275,16 @@ impl TryFrom<RowRecord<'_>> for Item {
             RowRecord::Ending { number, id, is_revoked } => {
                 let end = if is_revoked { LeaseEnd::Revoked } else { LeaseEnd::Expired };
                 Row::Ending(number, text(id)?, end)
+            }
+            RowRecord::Waiter { name, ticket, owner, lease, node, since, meta } => {
+                let waiter = Waiter {
+                    owner: text(owner)?,
+                    meta: meta_of(meta)?,
+                    lease: text(lease)?,
+                    node,
+                    since: UnixMillis(since),
+                };
+                Row::Waiter(text(name)?, ticket, waiter)
             }
         };
         Ok(Self::Row(row))

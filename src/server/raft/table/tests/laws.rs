@@ -6,9 +6,10 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Change, Command, Condition, DeleteOutcome, LeaseId, Outcome, Page, Query, QueryResult,
-    Rejection, Revision, Token, UnixMillis,
+    Action, Change, Command, Condition, DeleteOutcome, LeaseId, Meta, Outcome, Page, Query,
+    QueryResult, Rejection, Revision, Token, UnixMillis,
 };
+use test_kit::text;
 
 use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::raft::log_command::{LogCommand, Write};
@@ -16,7 +17,7 @@ use crate::raft::proposal::Proposal;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::lease_commands::RELEASES_PER_EVENT_MAX;
 use crate::raft::table::leases::ENDED_KEPT_MAX;
-use crate::raft::table::{Events, LeaseEvent, Table};
+use crate::raft::table::{Events, LeaseEvent, Row, Section, Table, Turn};
 
 /// Generates one action. The keys, leases, tokens and revisions come from small sets, so that
 /// actions often collide.
@@ -81,7 +82,7 @@ fn log_command() -> impl Strategy<Value = LogCommand> {
     prop_oneof![
         8 => command().prop_map(|command| vec![command].into()),
         1 => vec(command(), 0..4).prop_map(LogCommand::from),
-        1 => number().prop_map(|leases| LogCommand::Expire { leases }),
+        1 => number().prop_map(|leases| LogCommand::Expire { leases, at: None }),
         1 => prop_oneof![Just("l"), Just("m")]
             .prop_map(|lease| {
                 let action = Action::RevokeLease { lease: lease.parse().unwrap(), by: None };
@@ -89,8 +90,22 @@ fn log_command() -> impl Strategy<Value = LogCommand> {
                 Write { commands, defers_release: true, ..Write::default() }.into()
             }),
         2 => (1..40_u64, 0..3_u64)
-            .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max }),
+            .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max, at: None }),
     ]
+}
+
+/// Generates a log command of a cluster with queues, in which waiters are common.
+fn log_command_with_waits() -> impl Strategy<Value = LogCommand> {
+    let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
+    let waiter = (key(), key(), prop_oneof![Just("l"), Just("m")]);
+    let wait = waiter.prop_map(|(name, owner, lease)| wait(name, owner, lease));
+    prop_oneof![2 => log_command(), 1 => wait]
+}
+
+fn wait(name: &str, owner: &str, lease: &str) -> LogCommand {
+    let action = Action::register(text(name), text(owner), Meta::empty(), Some(text(lease)));
+    let commands = vec![Command { action, node: 1, at: UnixMillis(0) }];
+    Write { commands, waits: true, ..Write::default() }.into()
 }
 
 /// Generates a history of commands from three nodes.
@@ -244,6 +259,34 @@ proptest! {
         // The log commands themselves survive their encoding too.
         for step in steps {
             prop_assert_eq!(Proposal::encode(&step, version).unwrap().decode(), Ok(step));
+        }
+    }
+
+    #[test]
+    fn c21_no_waiter_is_overtaken_or_forgotten(steps in vec(log_command_with_waits(), 0..80)) {
+        let mut table = Table::default();
+        for log_command in &steps {
+            let before = table.clone();
+            let mut events = Events::default();
+            table.apply_log_command(log_command, &mut events);
+            prop_assert_eq!(table.check(), Ok(()));
+            prop_assert_eq!(&through_snapshot(table.clone(), PROTOCOL_VERSION), &table);
+
+            // A client's own registration may take the name regardless of the queue.
+            let registers = log_command.commands().any(|it| it.action.lease_bound_to().is_some());
+            let mut still_waiting = BTreeSet::new();
+            for row in before.rows(Section::Waiters) {
+                let Row::Waiter(name, ticket, waiter) = row else { unreachable!() };
+                let turn = table.turn(&name, &waiter.owner, &waiter.lease);
+                let has_stayed = matches!(turn, Turn::Queued { ticket: now, .. } if now == ticket);
+                prop_assert_eq!(events.ended_waits.contains(&ticket), !has_stayed);
+
+                if has_stayed {
+                    still_waiting.insert(name);
+                } else if matches!(turn, Turn::Granted(_)) && !registers {
+                    prop_assert!(!still_waiting.contains(&name), "{} overtakes", ticket);
+                }
+            }
         }
     }
 
@@ -409,7 +452,7 @@ fn one_step_can_release_a_large_lease_in_several_revisions() {
     // The lease was created at revision 1, which is its number.
     let before = table.revision();
     let mut events = Events::default();
-    table.apply_log_command(&LogCommand::Expire { leases: vec![1] }, &mut events);
+    table.apply_log_command(&LogCommand::Expire { leases: vec![1], at: None }, &mut events);
 
     // The first change set also has the expiry of the lease itself.
     assert_eq!(table.revision(), before + 3);
@@ -426,7 +469,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     (0..10).for_each(|member| drop(apply(&mut table, join(member, "l"))));
 
     // The first step ends the lease and releases four of its ten entries, which makes five changes.
-    let release = LogCommand::Release { lease: 1, entries_max: 4 };
+    let release = LogCommand::Release { lease: 1, entries_max: 4, at: None };
     let mut events = Events::default();
     table.apply_log_command(&release, &mut events);
     assert_eq!(
@@ -486,4 +529,50 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
     assert_eq!(rejected(0, &table), Rejection::LeaseUnknown);
     assert_eq!(rejected(1, &table), Rejection::LeaseExpired);
     assert_eq!(rejected(ENDED_KEPT_MAX, &table), Rejection::LeaseExpired);
+}
+
+#[test]
+fn c21_the_name_of_a_large_lease_goes_to_its_waiter_before_it_is_released() {
+    let mut table = Table::default();
+    let mut events = Events::default();
+    for lease in ["l", "m", "n"] {
+        apply(&mut table, create(lease));
+    }
+    table.apply_log_command(&wait("job", "alice", "l"), &mut events);
+    table.apply_log_command(&wait("job", "bob", "m"), &mut events);
+
+    // The lease ends, and none of its entries is released yet.
+    let at = Some(UnixMillis(7));
+    table.apply_log_command(&LogCommand::Release { lease: 1, entries_max: 0, at }, &mut events);
+    assert_eq!(table.name(&text("job")), None);
+
+    table.apply_log_command(&wait("job", "carol", "n"), &mut events);
+    assert_eq!(table.name(&text("job")).unwrap().holder_text(), "bob");
+
+    // A grant dates from the handover, and not from the arrival of its waiter.
+    table.apply_log_command(&LogCommand::Expire { leases: vec![2], at }, &mut events);
+    let entry = table.name(&text("job")).unwrap();
+    assert_eq!((entry.holder_text(), entry.since), ("carol", UnixMillis(7)));
+}
+
+#[test]
+fn c21_waiters_count_towards_the_table_and_a_lease_has_a_limited_number() {
+    let mut table = Table::default();
+    let mut events = Events::default();
+    apply(&mut table, create("l"));
+    apply(&mut table, create("m"));
+    table.apply_log_command(&wait("job", "alice", "l"), &mut events);
+    let before = table.usage();
+
+    for at in 0..=1_000 {
+        let results = table.apply_log_command(&wait("job", &format!("w{at}"), "m"), &mut events);
+        let is_queued = matches!(results[0].outcome, Outcome::Rejected(Rejection::Queued { .. }));
+        assert_eq!(is_queued, at < 1_000, "{results:?}");
+    }
+    assert!(table.usage().bytes > before.bytes + 40_000);
+    assert_ne!(table.usage().leases, before.leases);
+
+    apply(&mut table, Action::RevokeLease { lease: text("m"), by: None });
+    assert_eq!(table.waiters_len(), 0);
+    assert!(table.usage().bytes < before.bytes);
 }

@@ -37,6 +37,11 @@ fn conditions_are_checked_against_the_current_entry() {
 }
 
 #[test]
+fn c21_waiters_get_a_name_in_the_order_of_their_arrival() {
+    run("queues.txt");
+}
+
+#[test]
 fn a_group_has_any_number_of_members() {
     run("groups.txt");
 }

@@ -10,7 +10,7 @@ use quorate_api::{
     TokenDigest, UnixMillis,
 };
 
-use crate::raft::log_command::LogCommand;
+use crate::raft::log_command::{LogCommand, Write};
 use crate::raft::table::{Events, Table};
 
 /// A line of a script. Most are the action or query of the same name.
@@ -35,6 +35,14 @@ enum ScriptCommand {
         present: bool,
         #[arg(key, optional)]
         absent: bool,
+    },
+    /// wait NAME OWNER LEASE [meta=JSON]: registers a name, or joins its queue.
+    Wait {
+        name: String,
+        owner: String,
+        lease: String,
+        #[arg(key)]
+        meta: Option<String>,
     },
     Unregister {
         name: String,
@@ -179,6 +187,12 @@ impl Script {
                     condition,
                 })
             }
+            ScriptCommand::Wait { name, owner, lease, meta } => {
+                let lease = Some(lease.parse()?);
+                let action =
+                    Action::register(name.parse()?, owner.parse()?, parse_meta(meta)?, lease);
+                self.write(action, Write { waits: true, ..Write::default() })
+            }
             ScriptCommand::Unregister { name, token } => {
                 self.apply(Action::Unregister { name: name.parse()?, token: token.map(Token::Cp) })
             }
@@ -228,7 +242,7 @@ impl Script {
             ScriptCommand::Renew { id, by } => self.renew(id, by)?,
             ScriptCommand::Expire(ids) => {
                 let leases = self.numbers(&ids)?;
-                self.log_command(LogCommand::Expire { leases })
+                self.log_command(LogCommand::Expire { leases, at: None })
             }
             ScriptCommand::Events => {
                 let events = std::mem::take(&mut self.events.change_sets);
@@ -241,12 +255,17 @@ impl Script {
         })
     }
 
-    /// Applies an action, and describes its outcome. A new revision follows in brackets.
     fn apply(&mut self, action: Action) -> String {
+        self.write(action, Write { detaches_members: true, ..Write::default() })
+    }
+
+    /// Applies an action, and describes its outcome. A new revision follows in brackets.
+    fn write(&mut self, action: Action, rules: Write) -> String {
         let before = self.table.revision();
-        let outcome = self
-            .table
-            .apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
+        let commands = vec![Command { action, node: self.node, at: UnixMillis(0) }];
+        let write = Write { commands, ..rules };
+        let outcome =
+            self.table.apply_log_command(&write.into(), &mut self.events).remove(0).outcome;
         let after = self.table.revision();
 
         let new_revision = if before == after { String::new() } else { format!(" [{after}]") };
@@ -431,5 +450,6 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::LeaseTaken => "refused: another lease has that id".to_owned(),
         Rejection::LeaseForeign => "refused: another's lease".to_owned(),
         Rejection::EpochStale { epoch } => format!("refused: the lease has epoch {epoch}"),
+        Rejection::Queued { current } => format!("queued behind {}", current.holder_text()),
     }
 }

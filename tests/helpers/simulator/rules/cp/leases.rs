@@ -110,7 +110,7 @@ impl Check for Leases {
 
         for entry in &context.node.appended {
             let numbers = match &entry.command {
-                Some(LogCommand::Expire { leases }) => leases.as_slice(),
+                Some(LogCommand::Expire { leases, .. }) => leases.as_slice(),
                 Some(LogCommand::Release { lease, .. }) => std::slice::from_ref(lease),
                 _ => continue,
             };

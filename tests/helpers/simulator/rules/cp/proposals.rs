@@ -118,7 +118,7 @@ impl Proposals {
 
 fn check_entry(entry: &OwnEntry) -> Result<()> {
     let Some(command) = &entry.command else { return Ok(()) };
-    if let LogCommand::Expire { leases } = command {
+    if let LogCommand::Expire { leases, .. } = command {
         let count = leases.len();
         ensure!(count <= EXPIRIES_MAX, "expires {count} leases in one entry (protocol C5)");
     }

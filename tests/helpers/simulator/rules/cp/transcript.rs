@@ -153,7 +153,7 @@ impl Reply {
         matches!(
             self.response,
             RaftResponse::Alive { .. }
-                | RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
+                | RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict(_))
         )
     }
 

@@ -1,12 +1,12 @@
-//! A model of the table of `cp`, written from the rules C1, C6, C7 and H11. It keeps every version
-//! of everything, so that it can say what was true at any revision.
+//! A model of the table of `cp`, written from the rules C1, C6, C7, C21 and H11. It keeps every
+//! version of everything, so that it can say what was true at any revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use quorate_api::{
     Action, Change, Command, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Holder,
-    LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token,
+    LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
 };
 use quorate_server::internals::raft::{LogCommand, Table};
 
@@ -67,6 +67,8 @@ pub struct Model {
     bound: BTreeMap<LeaseId, BTreeSet<Key>>,
     /// For each grant that a handover has created, the fencing token of its predecessor.
     predecessors: BTreeMap<Token, Token>,
+    /// The entries that wait for their names, in the order of their arrival.
+    waiters: Vec<Entry>,
     /// The changes of each revision, beginning with revision 1.
     changes: Vec<Vec<Change>>,
 }
@@ -129,6 +131,11 @@ impl Model {
             "its revision is {} instead of {revision} (protocol C1)",
             table.revision()
         );
+        let waiters = self.waiters.len() as u64;
+        ensure!(
+            table.waiters_len() == waiters,
+            "it does not have {waiters} waiters (protocol C21)"
+        );
         for changed in self.changes[since as usize..].iter().flatten().filter_map(Change::entry) {
             let found = table.entry_of(&changed.holder);
             let expected = self.entry(&Key::of(&changed.holder), revision);
@@ -141,12 +148,14 @@ impl Model {
 /// Commands.
 impl Model {
     pub fn apply<'a>(&mut self, log_command: &'a LogCommand) -> Vec<AppliedCommand<'a>> {
-        if let LogCommand::Expire { leases } = log_command {
+        if let LogCommand::Expire { leases, at } = log_command {
+            let revision_before = self.revision();
             for number in leases {
                 if let Some(lease) = self.lease_numbers.get(number).cloned() {
                     self.end_lease(&lease, EndReason::LeaseExpired);
                 }
             }
+            self.serve_waiters(revision_before, *at);
         }
 
         let mut applied = Vec::new();
@@ -158,8 +167,9 @@ impl Model {
                 let revision_before = self.revision();
                 let outcome = match &fenced {
                     Some(rejection) => self.shut_out(&command.action, rejection),
-                    None => self.execute(command, by),
+                    None => self.execute(command, by, write.waits),
                 };
+                self.serve_waiters(revision_before, Some(command.at));
                 let outcome = outcome.unwrap_or_else(Outcome::Rejected);
                 let revision = self.revision();
                 let has_changed_table = revision > revision_before;
@@ -219,6 +229,7 @@ impl Model {
         &mut self,
         command: &Command,
         by: Option<&CredentialName>,
+        waits: bool,
     ) -> Result<Outcome, Rejection> {
         let revision = self.revision();
         let new_entry = |holder, meta: &Meta, lease: &Option<LeaseId>| {
@@ -239,7 +250,21 @@ impl Model {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
                 let new = new_entry(Holder::Owner(name.clone(), owner.clone()), meta, lease)?;
-                self.register(new, condition)
+                let is_own = |it: &Entry| it.holder == new.holder && it.lease == new.lease;
+                if !waits {
+                    self.waiters.retain(|waiter| !is_own(waiter));
+                    return self.register(new, condition);
+                }
+
+                let result = self.register(new.clone(), condition);
+                let Err(Rejection::NameTaken { current }) = result else { return result };
+                if let Some(waiter) = self.waiters.iter_mut().find(|waiter| is_own(waiter)) {
+                    waiter.meta = new.meta;
+                } else {
+                    self.waiters.push(new);
+                    self.commit(Vec::new());
+                }
+                Err(Rejection::Queued { current })
             }
             Action::Join { group, member, meta, lease } => {
                 let new = new_entry(Holder::Member(group.clone(), member.clone()), meta, lease)?;
@@ -262,6 +287,24 @@ impl Model {
                 Err(Rejection::LeaseExpired) => Ok(Outcome::Ended(DeleteOutcome::Before)),
                 Err(rejection) => Err(rejection),
             },
+        }
+    }
+
+    /// Gives each name that was deleted after a revision to its longest waiter (protocol C21).
+    fn serve_waiters(&mut self, since: u64, at: Option<UnixMillis>) {
+        for change in self.changes[since as usize..].concat() {
+            let Change::Ended { entry, .. } = change else { continue };
+            let key = Key::of(&entry.holder);
+            let Some(first) = self.waiters.iter().position(|it| Key::of(&it.holder) == key) else {
+                continue;
+            };
+
+            let waiter = self.waiters.remove(first);
+            let next = self.revision() + 1;
+            let since = at.unwrap_or(waiter.since);
+            let entry =
+                Entry { token: Token::Cp(next), revision: Revision::Cp(next), since, ..waiter };
+            self.commit(vec![Change::Registered { entry, previous: None }]);
         }
     }
 
@@ -355,6 +398,8 @@ impl Model {
     }
 
     fn end_lease(&mut self, lease: &LeaseId, reason: EndReason) {
+        self.waiters.retain(|waiter| waiter.lease.as_ref() != Some(lease));
+
         let mut changes = Vec::new();
         if reason == EndReason::LeaseExpired {
             changes.push(Change::LeaseExpired { lease: lease.clone() });

@@ -35,6 +35,8 @@ pub struct SentWrite {
     is_batch: bool,
     /// The TTL of the lease that the server has to create for the entry (protocol H7).
     ttl_ms: Option<u64>,
+    /// True if the registration asks to wait in a queue (protocol C21).
+    waits: bool,
     epoch: Option<LeaseEpoch>,
 }
 
@@ -77,7 +79,8 @@ impl Writes {
         }
         let is_batch = request.route() == ["batch"];
         let epoch = request.content.header("quorate-epoch").and_then(|text| text.parse().ok());
-        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, epoch })
+        let waits = request.content.header("quorate-wait").is_some();
+        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, waits, epoch })
     }
 
     pub fn note_applied(&mut self, applied: AppliedCommand<'_>) -> anyhow::Result<()> {
@@ -116,6 +119,9 @@ impl Writes {
 
         let problem = response.content.json();
         match problem["outcome"].as_str() {
+            // A waiter may have joined its queue, and have left it again.
+            Some("not_applied") if write.waits && matches!(response.status, 409 | 410) => Ok(()),
+            Some("unknown") if problem["code"] == "queued" => Ok(()),
             Some("not_applied") => write.fingerprints.iter().try_for_each(|it| self.spend(*it)),
             Some("unknown") => {
                 let fenced = write.epoch.as_ref().map(|epoch| &epoch.lease);
@@ -144,6 +150,12 @@ impl Writes {
             // The creation of an existing lease is a keep-alive, which can be too late.
             let found = model.lease(lease, arrival.lease_scope(), revision);
             ensure!(found.is_err(), "the lease is live (protocol C6)");
+            return Ok(());
+        }
+
+        if let ([action], [outcome], true) = (&write.actions[..], &outcomes[..], write.waits)
+            && is_true_of_waiter(model, action, outcome, revision)
+        {
             return Ok(());
         }
 
@@ -214,6 +226,25 @@ impl Writes {
             first[0].by
         );
         Ok(())
+    }
+}
+
+/// Returns whether the table at a revision bears out the response to a waiter, which the server
+/// takes from a read if the request is a repetition, or if it has waited (protocol C21).
+fn is_true_of_waiter(model: &Model, action: &Action, outcome: &Outcome, revision: u64) -> bool {
+    let Action::Register { name, owner, lease: Some(lease), .. } = action else { return false };
+    let entry = model.entry(&Key::Name(name.to_string()), revision);
+    let has_name = entry.is_some_and(|entry| entry.is_held_by(owner, lease));
+
+    match outcome {
+        Outcome::Granted { entry: own, .. } | Outcome::Held { entry: own } => {
+            has_name && entry == Some(own)
+        }
+        Outcome::Rejected(Rejection::Queued { current } | Rejection::NameTaken { current }) => {
+            !has_name && entry == Some(current)
+        }
+        Outcome::Rejected(Rejection::LeaseExpired) => model.lease(lease, None, revision).is_err(),
+        _ => false,
     }
 }
 

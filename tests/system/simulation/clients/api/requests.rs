@@ -30,7 +30,7 @@ const LEFT_OUT: [&str; 4] = [
     "/v1/credentials",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 3] = ["forward", "keep_meta", "quorate-epoch"];
+const ONLY_IN_CP: [&str; 4] = ["forward", "keep_meta", "quorate-epoch", "quorate-wait"];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -147,6 +147,10 @@ impl RequestSource {
                 values.extend(self.value(feature, name).map(|value| (name, (place, value))));
             }
         }
+        if values.contains_key("quorate-wait") {
+            values.remove("ttl_ms");
+            values.extend(self.value(feature, "lease").map(|lease| ("lease", ("body", lease))));
+        }
         if feature.method == "put" && values.contains_key("ttl_ms") {
             values.remove("lease");
             values.remove("quorate-epoch");
@@ -199,6 +203,7 @@ impl RequestSource {
                 let epoch = random.random_range(0..3);
                 json!(format!("{} {} {epoch}", learned("lease")?, learned("revision")?))
             }
+            "quorate-wait" => json!(pick(random, &[0, 300])),
             "if-none-match" => json!("*"),
             "ttl_ms" => json!(pick(random, &[1_000, 2_000])),
             "timeout_ms" => json!(pick(random, &[20, 300, 1_500])),

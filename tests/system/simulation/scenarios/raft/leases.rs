@@ -250,8 +250,8 @@ fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
             Forwarder::new(transport, contacts, move |node| addresses.get(&node).cloned());
         let until = Instant::now() + Duration::from_secs(10);
         for step in [
-            LogCommand::Expire { leases: vec![1] },
-            LogCommand::Release { lease: 1, entries_max: 1 },
+            LogCommand::Expire { leases: vec![1], at: None },
+            LogCommand::Release { lease: 1, entries_max: 1, at: None },
         ] {
             let proposal = Proposal::encode(&step, PROTOCOL_VERSION).unwrap();
             let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
