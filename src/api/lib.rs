@@ -107,6 +107,9 @@ pub use crate::wire::lease::{
     CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody,
     KeptAliveEachBody, LeaseBody, LeaseInfoBody, LeaseStatusBody, LeasesBody,
 };
+pub use crate::wire::lookup::{
+    FoundBody, LOOKUP_LEN_MAX, LookupBody, LookupResultBody, LookupResultsBody,
+};
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
@@ -120,7 +123,9 @@ pub use crate::wire::write::Problem;
 
 /// Writes and reads the bodies of batches.
 pub mod batch {
-    pub use crate::wire::batch::{commands, read_command, read_results, results};
+    pub use crate::wire::batch::{
+        command, commands, read_command, read_results, results, split_results,
+    };
 }
 
 /// Decodes data that a server validated before committing it.

@@ -23,9 +23,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, LeaseEpoch,
-    LeaseId, Meta, Mode, Name, Outcome, Owner, Position, Query, QueryResult, Rejection, Reply,
-    Revision, Token, WatchMessage, WatchRequest,
+    Action, Consistency, CredentialName, Entry, FailureReason, Holder, KeepAliveReply, LeaseEpoch,
+    LeaseId, Meta, Mode, Name, Outcome, Owner, PAGE_BYTES_MAX, Position, Query, QueryResult,
+    Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -84,6 +84,14 @@ pub trait Registry: Send + Sync + 'static {
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure>;
 
+    /// Looks up names in one state of the registry. The result has an item for each name, unless
+    /// [`look_up_each`] has ended it early.
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure>;
+
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
     /// commands are not allowed. In `cp`, the batch is one log entry, and is therefore atomic.
     async fn batch(
@@ -137,6 +145,26 @@ pub struct QueuedName {
     pub name: Name,
     pub owner: Owner,
     pub lease: LeaseId,
+}
+
+/// Looks up names with a function that queries one state. Like a page of a list, the result ends
+/// when its metadata reaches [`PAGE_BYTES_MAX`], because a short name can have a large entry.
+pub fn look_up_each(names: &[Name], query: impl Fn(&Query) -> QueryResult) -> Vec<Option<Entry>> {
+    let mut entries = Vec::with_capacity(names.len());
+    let mut meta_bytes = 0;
+    for name in names {
+        if meta_bytes >= PAGE_BYTES_MAX {
+            break;
+        }
+        match query(&Query::Whereis { name: name.clone(), token: None }) {
+            QueryResult::Entry(entry) => {
+                meta_bytes += entry.meta.size();
+                entries.push(Some(entry));
+            }
+            _ => entries.push(None),
+        }
+    }
+    entries
 }
 
 /// Returns whether a command has created a grant of a name.

@@ -106,14 +106,14 @@ pub struct EndedResultBody {
 
 /// Serialises a batch. Returns `None` if it contains a lease command, which batches do not support.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
-    let mut commands = Vec::with_capacity(actions.len());
-    for action in actions {
-        let command = CommandBody::from_action(action)?;
-        commands.push(to_raw_value(&command).expect("a command is JSON"));
-    }
-
+    let commands = actions.iter().map(command).collect::<Option<Vec<_>>>()?;
     let body = BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() };
     Some(bytes(128 * (1 + actions.len()), &body))
+}
+
+/// Serialises one item of a batch. Returns `None` for a lease command.
+pub fn command(action: &Action) -> Option<Box<RawValue>> {
+    Some(to_raw_value(&CommandBody::from_action(action)?).expect("a command is JSON"))
 }
 
 /// Reads one item of a batch.
@@ -148,6 +148,35 @@ pub fn read_results(
     }
 
     actions.iter().zip(results).map(|(action, result)| result.into_outcome(mode, action)).collect()
+}
+
+/// Splits the response to a batch, or to a lookup of several names, with `wanted` items. Returns
+/// the status and the body that each item would have had as a single request.
+pub fn split_results(body: &[u8], wanted: usize) -> Result<Vec<(u16, &[u8])>, DecodeError> {
+    #[derive(Deserialize)]
+    struct RawResults<'a> {
+        #[serde(borrow)]
+        results: Vec<&'a RawValue>,
+    }
+
+    #[derive(Deserialize)]
+    struct RawResult<'a> {
+        status: u16,
+        #[serde(borrow)]
+        entry: Option<&'a RawValue>,
+    }
+
+    let RawResults { results } = serde_json::from_slice(body)?;
+    if results.len() != wanted {
+        return Err(DecodeError::Count { wanted, found: results.len() });
+    }
+
+    let mut parts = Vec::with_capacity(wanted);
+    for result in results {
+        let RawResult { status, entry } = serde_json::from_str(result.get())?;
+        parts.push((status, entry.unwrap_or(result).get().as_bytes()));
+    }
+    Ok(parts)
 }
 
 impl<'a> BatchResultBody<'a> {

@@ -15,6 +15,7 @@
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`credential`], [`faults`], [`usage`]: their JSON bodies
 //! - [`changed`]: the change check
+//! - [`lookup`]: the lookup of several names
 //! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
@@ -45,6 +46,7 @@ pub mod header;
 pub mod host;
 pub mod json;
 pub mod lease;
+pub mod lookup;
 pub mod message;
 pub mod path;
 pub mod read;

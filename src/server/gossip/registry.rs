@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Consistency, DeleteOutcome, FailureReason, Holder, KeepAliveReply, LeaseId,
+    Action, Consistency, DeleteOutcome, Entry, FailureReason, Holder, KeepAliveReply, LeaseId,
     META_LEN_MAX, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
     Token, WatchRequest,
 };
@@ -40,7 +40,7 @@ use super::watch;
 use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage, WindowPermit};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
-    WatchFailure, WatchStream, grants_name,
+    WatchFailure, WatchStream, grants_name, look_up_each,
 };
 
 /// The time reserved for sending the response before the deadline.
@@ -223,23 +223,22 @@ impl Registry for GossipRegistry {
         query: Query,
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
-        if !self.runtime.read_core().is_serving() {
-            return Err(QueryFailure(FailureReason::Starting));
-        }
-
-        // The client has seen this revision, and must not get an older state (protocol A11).
-        if let Some(position) = &options.min_revision {
-            self.await_revision(&position.revision, options.deadline).await?;
-        }
-
-        // A quorum includes this node, so one peer fewer is asked.
-        if let Consistency::Quorum(nodes @ 2..) = options.consistency {
-            self.catch_up(nodes - 1, options.deadline).await?;
-        }
-
+        self.prepare_read(options).await?;
         let core = self.runtime.read_core();
         let now = self.runtime.now();
         Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)))
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        self.prepare_read(options).await?;
+        let core = self.runtime.read_core();
+        let now = self.runtime.now();
+        let entries = look_up_each(names, |query| core.query(query, options.include_hidden, now));
+        Ok(self.reply(&core, now, entries))
     }
 
     async fn watch(
@@ -516,6 +515,24 @@ impl GossipRegistry {
 
         let (copies, _) = self.runtime.read_core().contacts().holders(wanted);
         copies
+    }
+
+    /// Waits until this node's copy is as new as the client requires.
+    async fn prepare_read(&self, options: &QueryOptions) -> Result<(), QueryFailure> {
+        if !self.runtime.read_core().is_serving() {
+            return Err(QueryFailure(FailureReason::Starting));
+        }
+
+        // The client has seen this revision, and must not get an older state (protocol A11).
+        if let Some(position) = &options.min_revision {
+            self.await_revision(&position.revision, options.deadline).await?;
+        }
+
+        // A quorum includes this node, so one peer fewer is asked.
+        if let Consistency::Quorum(nodes @ 2..) = options.consistency {
+            self.catch_up(nodes - 1, options.deadline).await?;
+        }
+        Ok(())
     }
 
     /// Waits until this node has applied a revision. A revision that is only a watch position

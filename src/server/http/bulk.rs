@@ -23,7 +23,7 @@ use crate::limits::WorkClass;
 use crate::registry::QueryOptions;
 
 /// A list with at most this many items costs about as much as any other request.
-const SHORT_LIST_LEN: usize = 32;
+pub(super) const SHORT_LIST_LEN: usize = 32;
 
 /// The minimum time that a request waits for a turn before it gets 429. A query may have spent its
 /// whole timeout on something else, such as an election. It should still get the turn in which it

@@ -263,7 +263,8 @@ impl Endpoint {
         // A command may have been applied, so its response is sent even beyond the limit.
         let permit = Permit::new(&self.context.limits, caller.usage());
         let is_charged = permit.take(Resource::ResponseBytes, len as usize);
-        if !is_charged && !is_command(method) {
+        let is_query = !is_command(method) || self.template.ends_with("/lookup");
+        if !is_charged && is_query {
             let detail =
                 "too many responses are waiting to be read by clients; try again in a moment";
             return RequestError::overloaded(detail).respond(method);

@@ -31,8 +31,8 @@ use super::middleware::admit_and_count;
 use super::request_error::RequestError;
 use super::route::Route;
 use super::{
-    ApiContext, HttpConfig, batch, cluster, credentials, groups, health, leases, messages, names,
-    nodes, openapi, origins, page, relay, watch,
+    ApiContext, HttpConfig, batch, cluster, credentials, groups, health, leases, lookup, messages,
+    names, nodes, openapi, origins, page, relay, watch,
 };
 use crate::limits::{OpenConnections, Resource};
 use crate::service::Principal;
@@ -60,6 +60,7 @@ fn mode_routes() -> Vec<Route> {
         groups::routes(),
         leases::routes(),
         batch::routes(),
+        lookup::routes(),
         watch::routes(),
         messages::routes(),
     ];

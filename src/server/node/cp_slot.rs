@@ -17,7 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, DiskStatus, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, Outcome,
+    Action, DiskStatus, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, Outcome,
     Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use tokio::sync::watch;
@@ -192,6 +192,14 @@ impl Registry for CpSlot {
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         self.registry().map_err(QueryFailure)?.query(query, options).await
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        self.registry().map_err(QueryFailure)?.look_up(names, options).await
     }
 
     async fn batch(

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, FailureReason, Holder,
+    Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, Entry, FailureReason, Holder,
     KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
     Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
 };
@@ -47,7 +47,7 @@ use crate::limits::{TableLimits, TableUsage};
 use crate::raft::log_command::{CommandResult, Write};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
-    QueuedName, Registry, WatchFailure, WatchStream,
+    QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
 };
 
 /// The staleness that a node reports if it has not caught up since it started: about 25 days. The
@@ -182,26 +182,7 @@ impl Registry for RaftRegistry {
             _ => None,
         };
 
-        // This node's table must be as new as the client requires (protocol C8).
-        let mut provenance = Provenance::default();
-        match options.consistency {
-            Consistency::Linearizable => self.catch_up(options).await.map_err(QueryFailure)?,
-            Consistency::Stale => {
-                // Measure before reading the state, so that the staleness is never underestimated.
-                provenance.staleness_ms = Some(self.staleness_ms().map_err(QueryFailure)?);
-            }
-            Consistency::Local | Consistency::Quorum(_) => {
-                return Err(QueryFailure(FailureReason::Internal(
-                    "this consistency level belongs to the other mode".into(),
-                )));
-            }
-        }
-        if let Some(position) = &options.min_revision {
-            Box::pin(self.history.wait_for(position, options.deadline))
-                .await
-                .map_err(QueryFailure)?;
-        }
-
+        let provenance = self.prepare_read(options).await?;
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
         let mut value = state.table.query(&query);
@@ -209,6 +190,17 @@ impl Registry for RaftRegistry {
             status.expires_in_ms = left_ms;
         }
         Ok(Reply { value, revision, provenance })
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        let provenance = self.prepare_read(options).await?;
+        let state = self.view.now();
+        let value = look_up_each(names, |query| state.table.query(query));
+        Ok(Reply { value, revision: Revision::Cp(state.table.revision()), provenance })
     }
 
     async fn batch(
@@ -407,6 +399,29 @@ impl RaftRegistry {
 
 /// The steps of a read.
 impl RaftRegistry {
+    /// Waits until this node's table is as new as the client requires (protocol C8).
+    async fn prepare_read(&self, options: &QueryOptions) -> Result<Provenance, QueryFailure> {
+        let mut provenance = Provenance::default();
+        match options.consistency {
+            Consistency::Linearizable => self.catch_up(options).await.map_err(QueryFailure)?,
+            Consistency::Stale => {
+                // Measure before reading the state, so that the staleness is never underestimated.
+                provenance.staleness_ms = Some(self.staleness_ms().map_err(QueryFailure)?);
+            }
+            Consistency::Local | Consistency::Quorum(_) => {
+                return Err(QueryFailure(FailureReason::Internal(
+                    "this consistency level belongs to the other mode".into(),
+                )));
+            }
+        }
+        if let Some(position) = &options.min_revision {
+            Box::pin(self.history.wait_for(position, options.deadline))
+                .await
+                .map_err(QueryFailure)?;
+        }
+        Ok(provenance)
+    }
+
     /// Waits until this node has applied every write that was committed before this call.
     pub(super) fn catch_up(
         &self,

@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Consistency, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Outcome, Owner, Page,
-    Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
+    Action, Consistency, Entry, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Name, Outcome,
+    Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -222,6 +222,25 @@ impl Service {
         let on_timeout = QueryFailure(FailureReason::Timeout);
         let querying = by_deadline(options.deadline, on_timeout, querying);
         Ok(self.meter().queries.of(mode).time(querying).await)
+    }
+
+    /// Looks up names in one read, or none if one of them is forbidden.
+    pub async fn look_up(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Result<Reply<Vec<Option<Entry>>>, QueryFailure>, Forbidden> {
+        caller.check_known()?;
+        for name in names {
+            caller.check_read(name.as_str())?;
+        }
+
+        let on_timeout = QueryFailure(FailureReason::Timeout);
+        let reading = self.registry(mode).look_up(names, options);
+        let reading = by_deadline(options.deadline, on_timeout, reading);
+        Ok(self.meter().queries.of(mode).time(reading).await)
     }
 
     /// Opens a watch. Exact names and groups must be readable by the client, while results for

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode,
+    Action, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Name,
     Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, QueryResult, Rejection, Reply,
     Revision, Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
@@ -17,7 +17,7 @@ use crate::raft::log_command::Write;
 use crate::raft::table::{Events, Table};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchItem, WatchStream,
+    WatchItem, WatchStream, look_up_each,
 };
 
 const HISTORY_LEN: usize = 10_000;
@@ -117,6 +117,20 @@ impl Registry for Reference {
         }
 
         Ok(Reply { value: table.query(&query), revision, provenance: Provenance::default() })
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        // Any query fails in the same cases.
+        self.query(Query::Groups { page: Page::default() }, options).await?;
+
+        let table = self.table();
+        let value = look_up_each(names, |query| table.query(query));
+        let revision = Revision::Cp(table.revision());
+        Ok(Reply { value, revision, provenance: Provenance::default() })
     }
 
     async fn batch(

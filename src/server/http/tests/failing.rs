@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
     Action, ApStatus, ClusterStatus, ConflictRecord, CpStatus, CredentialListBody, DiskStatus,
-    FailureReason, Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, QueryResult,
-    Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token,
-    WatchRequest,
+    Entry, FailureReason, Faults, Holder, KeepAliveReply, Mode, Name, NodeId, Outcome, Query,
+    QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision,
+    Token, WatchRequest,
 };
 use test_support::own_process::in_own_process;
 use test_support::raw;
@@ -90,6 +90,14 @@ impl Registry for Broken {
     }
 
     async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<QueryResult>, QueryFailure> {
+        Err(QueryFailure(self.reason().await))
+    }
+
+    async fn look_up(
+        &self,
+        _: &[Name],
+        _: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         Err(QueryFailure(self.reason().await))
     }
 

@@ -19,6 +19,7 @@ mod failing;
 mod guarantees;
 mod leases;
 mod limits;
+mod lookup;
 mod messages;
 mod permissions;
 mod round_trip;

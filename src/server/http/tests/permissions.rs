@@ -47,6 +47,24 @@ fn code(response: &(u16, Value)) -> (u16, &str) {
 }
 
 #[tokio::test]
+async fn a_forbidden_name_in_a_lookup_reveals_nothing_and_fails_no_other() {
+    let api = router(reference());
+    let admin = caller("root", &[], &[], true);
+    for path in ["/v1/cp/names/shared", "/v1/cp/names/secret"] {
+        assert_eq!(send(&api, &admin, Method::PUT, path, r#"{"owner":"x"}"#).await.0, 201);
+    }
+
+    let team = caller("team", &["shared"], &[], false);
+    let names = r#"{"names":["secret","shared","secret-free","shared-free"]}"#;
+    let (status, body) = send(&api, &team, Method::POST, "/v1/cp/lookup", names).await;
+    let results = body["results"].as_array().unwrap();
+    let statuses = Value::from_iter(results.iter().map(|result| result["status"].clone()));
+    assert_eq!((status, statuses), (200, json!([403, 200, 403, 404])));
+    assert_eq!(results[0], send(&api, &team, Method::GET, "/v1/cp/names/secret", "").await.1);
+    assert_eq!(results[1]["entry"]["name"], "shared");
+}
+
+#[tokio::test]
 async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
     let api = router(reference());
     let team = caller("team", &["shared/"], &["team/"], false);

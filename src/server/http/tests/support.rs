@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, Weak};
 use async_trait::async_trait;
 use quorate_api::{
     Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
-    CredentialChangeBody, CredentialListBody, DiskStatus, FailureReason, Faults, Holder,
-    InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome, PeerState, Provenance, Query,
-    QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply, Revision,
-    Role, Token, UnixMillis, WatchMessage, WatchRequest,
+    CredentialChangeBody, CredentialListBody, DiskStatus, Entry, FailureReason, Faults, Holder,
+    InboxMessage, KeepAliveReply, Mode, Name, NodeId, NodeStatus, Outcome, PeerState, Provenance,
+    Query, QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus, Rejection, Reply,
+    Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
@@ -27,7 +27,7 @@ use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
-    WatchItem, WatchStream,
+    WatchItem, WatchStream, look_up_each,
 };
 use crate::service::{Backends, Credentials, Service};
 use crate::tests::memory_registry::Reference;
@@ -90,6 +90,7 @@ impl WatchStream for Channel {
 pub enum Asked {
     Command(Action),
     Query(Query),
+    Lookup(Vec<Name>),
     Batch(Vec<Action>),
     KeepAlive(KeepAlive),
     Watch(WatchRequest),
@@ -149,6 +150,16 @@ impl Registry for Scripted {
             Some(reply) => Ok(reply),
             None => self.result.lock().unwrap().clone(),
         }
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        _: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        *self.asked.lock().unwrap() = Some(Asked::Lookup(names.to_vec()));
+        let Reply { value, revision, provenance } = self.result.lock().unwrap().clone()?;
+        Ok(Reply { value: look_up_each(names, |_| value.clone()), revision, provenance })
     }
 
     async fn batch(
@@ -212,6 +223,14 @@ impl Registry for Silent {
     }
 
     async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<QueryResult>, QueryFailure> {
+        std::future::pending().await
+    }
+
+    async fn look_up(
+        &self,
+        _: &[Name],
+        _: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         std::future::pending().await
     }
 
@@ -533,6 +552,7 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
         ("POST", "/v1/credentials") => r#"{"tokens":[{"name":"a"}]}"#,
         ("PUT", "/v1/credentials/{credential}") => r#"{"read":["a"]}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
+        (_, "/v1/{mode}/lookup") => r#"{"names":["a"]}"#,
         (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
         ("POST", "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
         (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,

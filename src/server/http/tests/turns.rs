@@ -144,15 +144,18 @@ async fn classes_of(server: &TwoTenants, target: &str, body: &str) -> BTreeSet<W
 async fn m6_each_request_waits_in_the_class_of_its_work() {
     let server = server().await;
     let deletion = r#"{"target":"names","prefix":"none"}"#;
+    let names = |count| serde_json::json!({"names": vec!["a"; count]}).to_string();
 
     // Each row has a request, its body, and the classes that it waits in besides `Request`. Pairs
     // of rows lie on both sides of a limit: 32 items for a list, 2 KiB for a command, and 32 KiB
     // for the state of a watch.
-    let cases: [(&str, &str, &[WorkClass]); 14] = [
+    let cases: [(&str, &str, &[WorkClass]); 16] = [
         (LOOKUP, "", &[]),
         (KEEP_ALIVE, &keep_alive_of(1_000), &[]),
         ("GET /v1/cp/names?limit=32", "", &[]),
         ("GET /v1/cp/names?limit=33", "", &[Bulk]),
+        ("POST /v1/cp/lookup", &names(32), &[]),
+        ("POST /v1/cp/lookup", &names(33), &[Bulk]),
         ("GET /v1/cp/groups", "", &[Bulk]),
         ("GET /v1/cp/groups/g/members", "", &[Bulk]),
         ("GET /v1/cp/groups/g/http_sd", "", &[Bulk]),

@@ -52,6 +52,7 @@ fn expected_access(method: &str, path: &str) -> RouteAccess {
             return RouteAccess::Open(None);
         }
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
+        ("POST", "/lookup") => Asked::Lookup(Vec::new()),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
         ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),
         ("GET", "/leases/{id}") => Asked::Query(Query::Lease { lease, page: Page::default() }),
@@ -186,6 +187,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
                 .query(caller, Mode::Cp, Query::Whereis { name: name(), token: None }, &read)
                 .await
                 .is_ok(),
+            service.look_up(caller, Mode::Cp, &[name()], &read).await.is_ok(),
             service.watch(caller, Mode::Cp, watch(filters[0].clone()), deadline).await.is_ok(),
             service.watch(caller, Mode::Cp, watch(filters[1].clone()), deadline).await.is_ok(),
             service
@@ -202,7 +204,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
             service.acknowledge_conflict(caller, &"c1".parse().unwrap()).is_ok(),
         ];
 
-        assert_eq!(allowed, [*may; 11], "{caller:?}");
+        assert_eq!(allowed, [*may; 12], "{caller:?}");
         assert_eq!(cp.asked.lock().unwrap().take().is_some(), *may, "{caller:?}");
     }
 }

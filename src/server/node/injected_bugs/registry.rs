@@ -22,9 +22,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
-    Action, Condition, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name,
-    Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, TTL_MS_MAX,
-    Token, WatchFrom, WatchRequest, injected,
+    Action, Condition, Consistency, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
+    Name, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision,
+    TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
 };
 use tokio::time::{Instant, timeout};
 
@@ -278,6 +278,18 @@ impl Registry for BuggyRegistry {
             watch.initial = false;
         }
         self.inner.watch(watch, deadline).await
+    }
+
+    async fn look_up(
+        &self,
+        names: &[Name],
+        options: &QueryOptions,
+    ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
+        let mut reply = self.inner.look_up(names, options).await?;
+        for entry in reply.value.iter_mut().flatten() {
+            self.corrupt_token(&mut entry.token);
+        }
+        Ok(reply)
     }
 
     async fn batch(

@@ -152,6 +152,9 @@ fn bodies_of(template: &str) -> Vec<Value> {
             joins(0, 250),
             json!({"commands": vec![large_join; 60]}),
         ],
+        "/lookup" => {
+            vec![json!({"names": vec!["greedy"; 32]}), json!({"names": vec!["greedy"; 1_000]})]
+        }
         "/delete-prefix" => vec![json!({"prefix": "group-9", "target": "members"})],
         "/leases" => vec![json!({"ttl_ms": 1_000})],
         "/leases/keepalive" => {

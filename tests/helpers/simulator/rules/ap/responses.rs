@@ -147,7 +147,7 @@ impl<'a> Exchange<'a> {
             "misstates whether it is sure (protocol A15)"
         );
 
-        if self.response.request.method == "GET" {
+        if self.response.request.method == "GET" || self.response.request.route() == ["lookup"] {
             self.check_min_revision()?;
             return self.check_quorum_read();
         }

@@ -118,8 +118,9 @@ impl Reads {
     ) -> Result<()> {
         let request = &response.request;
         let route = request.route();
-        let is_read =
-            request.method == "GET" && matches!(route[..], ["names" | "groups" | "leases", ..]);
+        let is_read = route == ["lookup"]
+            || (request.method == "GET"
+                && matches!(route[..], ["names" | "groups" | "leases", ..]));
         let is_keep_alive = request.method == "POST" && matches!(route[..], [_, .., "keepalive"]);
         if !(is_read || is_keep_alive) || response.mode() != Some(Mode::Cp) {
             return Ok(());

@@ -6,8 +6,8 @@ use std::fmt::Debug;
 
 use anyhow::{Context, ensure};
 use quorate_api::{
-    Entry, EntryBody, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token, committed,
-    lease, read,
+    Entry, EntryBody, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token, batch,
+    committed, lease, read,
 };
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
@@ -46,6 +46,7 @@ pub fn check(
         ("GET", ["groups", group, "members", member]) => {
             reading.lookup(Key::Member(group.to_string(), member.to_string()))
         }
+        ("POST", ["lookup"]) => reading.lookup_each(),
         ("GET", ["names"]) => reading.names(),
         ("GET", ["groups", group, "members"]) => reading.members(group),
         ("GET", ["groups"]) => reading.groups(),
@@ -77,6 +78,22 @@ impl Reading<'_> {
         let body = serde_json::from_slice::<EntryBody>(&self.response.content.body)?;
         ensure!(body.entry(Mode::Cp)? == *expected, "the true entry is {expected:?}");
         check_etag(self.response, expected)
+    }
+
+    fn lookup_each(&self) -> anyhow::Result<()> {
+        let names = items(&self.response.request.content.json()["names"]);
+        let results = batch::split_results(&self.response.content.body, names.len())?;
+        for (name, (status, body)) in names.iter().zip(results) {
+            let found = match status {
+                200 => Some(serde_json::from_slice::<EntryBody>(body)?.entry(Mode::Cp)?),
+                404 => None,
+                _ => continue,
+            };
+            let key = Key::Name(name.as_str().context("a name is a string")?.to_owned());
+            let expected = self.model.entry(&key, self.revision);
+            ensure!(found.as_ref() == expected, "the true entry of {name} is {expected:?}");
+        }
+        Ok(())
     }
 
     fn rejects(&self, expected: Rejection) -> anyhow::Result<()> {

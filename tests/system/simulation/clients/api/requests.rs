@@ -175,6 +175,7 @@ impl RequestSource {
             // Even a server that lags far behind knows this key.
             "name" | "member" if random.random() => json!(PREFIX),
             "name" | "member" => json!(format!("{key}{}", random.random_range(0..2))),
+            "names" => json!([PREFIX, format!("{key}0"), format!("{key}1")]),
             "group" | "group_prefix" => json!(PREFIX),
             "owner" | "message" => json!(pick(random, &["alice", "bob"])),
             "meta" => {
