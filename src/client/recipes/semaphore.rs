@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
 use quorate_api::{Entry, Filter, Group as GroupName, Holder, Meta, Name, Owner, Token};
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -27,11 +26,13 @@ use tokio::time::{sleep, timeout};
 use super::election::{Election, HeldEntry, HeldEntryLoss};
 use super::error::{RecipeError, may_retry, require_cp};
 use super::group::Group;
-use super::{members_in_order, random};
+use super::queue::{QueueView, WaiterMeta, limit_of};
+use super::random;
 use crate::client::Client;
 use crate::entries::{IntoIdent, ident};
 use crate::error::Error;
-use crate::watches::local_copy::LocalCopy;
+use crate::leases::lease::Lease;
+use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
 /// The delay after a failed attempt to join the queue.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -59,10 +60,13 @@ pub struct Semaphore {
     local_queue: Arc<tokio::sync::Semaphore>,
 }
 
-/// The metadata of a waiter, and of the name that a holder with a limit of 1 registers.
-#[derive(Serialize, Deserialize)]
-struct WaiterMeta {
-    limit: usize,
+/// The requests that run while a waiter joins the queue, because they do not depend on its place. A
+/// free permit then takes two round trips, or three with a limit of 1. Dropping this cancels them.
+struct Preparation {
+    /// The watch of the queue and the name, once it has their state.
+    watch: JoinSet<Result<Watch, Error>>,
+    /// The lease for the name, if the limit is 1.
+    name_lease: JoinSet<Result<Lease, Error>>,
 }
 
 /// The reason why a waiter does not have its permit yet.
@@ -215,6 +219,7 @@ impl Semaphore {
 
         // Each round takes a new place at the back. Dropping a place releases it.
         loop {
+            let preparation = self.prepare();
             let place = tokio::select! {
                 place = self.enqueue(&mut on_wait) => place?,
                 () = &mut give_up => return Ok(None),
@@ -228,7 +233,7 @@ impl Semaphore {
                     on_wait(WaitReason::PlaceLost(loss));
                     continue;
                 }
-                permit = self.wait_for_turn(&place, &mut on_wait) => permit.map(Some),
+                permit = self.wait_for_turn(&place, preparation, &mut on_wait) => permit.map(Some),
             };
 
             // After giving up or failing, leave now, because the process may be about to exit.
@@ -243,6 +248,33 @@ impl Semaphore {
                 return Ok(Some(permit));
             }
         }
+    }
+
+    fn prepare(&self) -> Preparation {
+        let filter = Filter {
+            names: vec![self.name.clone()],
+            groups: vec![self.queue.clone()],
+            ..Filter::default()
+        };
+
+        // Like the waiter's lease, the watch survives rejections for one TTL (protocol H9).
+        let mut watch = self.client.watch(filter).with_state().with_grace(self.ttl);
+        let mut preparation = Preparation { watch: JoinSet::new(), name_lease: JoinSet::new() };
+        preparation.watch.spawn(async move {
+            while next_update(&mut watch).await? != WatchUpdate::Synced {}
+            Ok(watch)
+        });
+
+        if self.limit == 1 {
+            let client = self.client.clone();
+            let ttl = self.ttl;
+            preparation.name_lease.spawn(async move {
+                let mut lease = client.lease(ttl).await?;
+                lease.revokes_on_drop = true;
+                Ok(lease)
+            });
+        }
+        preparation
     }
 
     /// Joins the queue, and retries through an outage.
@@ -264,97 +296,109 @@ impl Semaphore {
     async fn wait_for_turn(
         &self,
         place: &HeldEntry,
+        Preparation { watch, mut name_lease }: Preparation,
         on_wait: &mut impl FnMut(WaitReason),
     ) -> Result<Permit, RecipeError> {
-        let filter = Filter {
-            names: vec![self.name.clone()],
-            groups: vec![self.queue.clone()],
-            ..Filter::default()
-        };
-        let mut copy = self.client.holders_copy(filter, self.ttl);
-        self.wait_in_queue(&mut copy, place, on_wait).await?;
-
-        // A sole holder excludes a plain lock by taking the name itself.
-        if self.limit == 1 {
-            let election = Election::new(&self.client, &self.name, &self.owner)?
-                .ttl(self.ttl)
-                .meta(self.meta());
-            let name = election
-                .campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone())))
-                .await?;
-            return Ok(Permit::from(name));
-        }
+        let (watch, view) = self.wait_in_queue(watch, place, on_wait).await?;
 
         // Several holders cannot share the name, so each of them keeps watching it.
-        let mut permit = Permit::of(Vec::new());
-        permit.conflict_watch.spawn(detect_plain_lock(copy, permit.conflict.clone()));
-        Ok(permit)
+        if self.limit > 1 {
+            let mut permit = Permit::of(Vec::new());
+            permit.conflict_watch.spawn(detect_plain_lock(watch, permit.conflict.clone()));
+            return Ok(permit);
+        }
+        drop(watch);
+
+        // A sole holder excludes a plain lock by taking the name itself. Usually the name is free.
+        if view.name.is_none()
+            && let Some(Ok(Ok(lease))) = name_lease.join_next().await
+            && lease.is_held()
+        {
+            let register = self.client.register(&self.name, &self.owner).meta(self.meta());
+            if let Ok(name) = HeldEntry::acquire(lease, register.action()?).await {
+                return Ok(Permit::from(name));
+            }
+        }
+        drop(name_lease);
+
+        // An election waits for the name, retries after failures, and reports both.
+        let election =
+            Election::new(&self.client, &self.name, &self.owner)?.ttl(self.ttl).meta(self.meta());
+        let name =
+            election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await?;
+        Ok(Permit::from(name))
     }
 
     /// Follows the queue until `place` has no reason to wait, and reports each new reason.
     async fn wait_in_queue(
         &self,
-        copy: &mut LocalCopy,
+        mut opening: JoinSet<Result<Watch, Error>>,
         place: &HeldEntry,
         on_wait: &mut impl FnMut(WaitReason),
-    ) -> Result<(), RecipeError> {
+    ) -> Result<(Watch, QueueView), RecipeError> {
+        let timeout = self.client.options().timeout;
+        let mut delay = pin!(sleep(timeout));
+        let mut watch = loop {
+            tokio::select! {
+                // The task ends without a result only while the runtime is shutting down.
+                Some(Ok(watch)) = opening.join_next() => break watch?,
+                () = &mut delay => {
+                    on_wait(WaitReason::WatchDelayed);
+                    delay.set(sleep(timeout));
+                }
+            }
+        };
+
+        let mut view = QueueView::new(place.token(), watch.entries());
         let mut reported = None;
         loop {
-            let entries = tokio::select! {
-                entries = copy.changed() => entries?,
-                () = sleep(self.client.options().timeout), if reported.is_none() => {
-                    on_wait(WaitReason::WatchDelayed);
-                    continue;
+            // Only a view that includes this waiter's join is known to include all earlier joins.
+            // A stale view can then delay the permit, but cannot grant it too early.
+            if view.has_own_place {
+                let Some(reason) = self.reason_to_wait(&view)? else { return Ok((watch, view)) };
+                if reported.as_ref() != Some(&reason) {
+                    reported = Some(reason.clone());
+                    on_wait(reason);
                 }
-            };
+            }
 
-            // Only a copy that includes this waiter's join is known to include all earlier joins.
-            // A stale copy can then delay the permit, but cannot grant it too early.
-            let queue = members_in_order(&entries);
-            let position = queue.iter().position(|member| member.token == place.token());
-            let Some(position) = position else { continue };
-
-            let ahead = &queue[..position];
-            let Some(reason) = self.reason_to_wait(ahead, registration(&entries))? else {
-                return Ok(());
-            };
-            if reported.as_ref() != Some(&reason) {
-                reported = Some(reason.clone());
-                on_wait(reason);
+            tokio::select! {
+                update = next_update(&mut watch) => {
+                    if let WatchUpdate::Change(set) = update? {
+                        set.changes.iter().for_each(|change| view.apply(change));
+                    }
+                }
+                () = &mut delay, if reported.is_none() => {
+                    on_wait(WaitReason::WatchDelayed);
+                    delay.set(sleep(timeout));
+                }
             }
         }
     }
 
-    /// Returns why a waiter behind the members `ahead` has to wait, or `None` if it is its turn.
-    /// `name` is the registration of the semaphore's name.
-    fn reason_to_wait(
-        &self,
-        ahead: &[&Entry],
-        name: Option<&Entry>,
-    ) -> Result<Option<WaitReason>, RecipeError> {
+    /// Returns why a waiter has to wait, or `None` if it is its turn.
+    fn reason_to_wait(&self, view: &QueueView) -> Result<Option<WaitReason>, RecipeError> {
         // A name without the metadata of a semaphore's sole holder is a plain lock.
         if self.limit > 1
-            && let Some(name) = name
+            && let Some(name) = &view.name
             && limit_of(name) != Some(1)
         {
             let owner = name.holder_text().to_owned();
             return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
         }
 
-        if ahead.len() >= self.limit {
-            return Ok(Some(WaitReason::Queued { ahead: ahead.len() }));
+        let ahead = view.ahead();
+        if ahead >= self.limit {
+            return Ok(Some(WaitReason::Queued { ahead }));
         }
-
-        // An invalid limit counts as the strictest one.
-        let smallest_limit = ahead.iter().map(|member| limit_of(member).unwrap_or(1)).min();
-        if let Some(limit) = smallest_limit
-            && ahead.len() >= limit
+        if let Some(limit) = view.smallest_limit_ahead()
+            && ahead >= limit
         {
             return Ok(Some(WaitReason::SmallerLimit { limit }));
         }
 
         // The name of a holder with a limit of 1 can outlast its place in the queue.
-        if self.limit > 1 && name.is_some() {
+        if self.limit > 1 && view.name.is_some() {
             return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
         }
         Ok(None)
@@ -365,26 +409,24 @@ impl Semaphore {
     }
 }
 
-/// Returns the limit in an entry's metadata, if it has a valid one.
-fn limit_of(entry: &Entry) -> Option<usize> {
-    let WaiterMeta { limit } = entry.meta.decode().ok()?;
-    if limit > 0 { Some(limit) } else { None }
-}
-
-/// Returns the registration of the semaphore's name, which is the only name that is watched.
-fn registration(entries: &[Entry]) -> Option<&Entry> {
-    entries.iter().find(|entry| matches!(entry.holder, Holder::Owner(..)))
+/// Returns the next update of a watch with the state. Fails if the servers reject the watch.
+async fn next_update(watch: &mut Watch) -> Result<WatchUpdate, Error> {
+    watch.next_with_warnings().await.map_err(|error| match error {
+        WatchError::Rejected(causes) => Error::NoResponse(causes),
+        WatchError::Compacted { .. } => unreachable!("the watch has asked for no position"),
+    })
 }
 
 /// Sets the conflict when somebody registers the name, because a plain lock ignores the queue.
-async fn detect_plain_lock(mut copy: LocalCopy, conflict: Arc<SetOnce<PermitLoss>>) {
+async fn detect_plain_lock(mut watch: Watch, conflict: Arc<SetOnce<PermitLoss>>) {
     let loss = loop {
-        let entries = match copy.changed().await {
-            Ok(entries) => entries,
-            Err(error) => break PermitLoss::WatchRejected(error),
-        };
-        if let Some(name) = registration(&entries) {
-            break PermitLoss::PlainLock { owner: name.holder_text().to_owned() };
+        if let Err(error) = next_update(&mut watch).await {
+            break PermitLoss::WatchRejected(error);
+        }
+
+        // Names precede members, so this takes constant time.
+        if let Some(Entry { holder: Holder::Owner(_, owner), .. }) = watch.entries().next() {
+            break PermitLoss::PlainLock { owner: owner.to_string() };
         }
     };
     let _ = conflict.set(loss);

@@ -147,7 +147,7 @@ impl Watch {
     }
 
     /// Keeps trying for this long if the servers reject the watch after it has been open.
-    pub(super) fn with_grace(mut self, grace: Duration) -> Self {
+    pub(crate) fn with_grace(mut self, grace: Duration) -> Self {
         self.stream.grace = grace;
         self
     }

@@ -6,7 +6,7 @@ use std::future::pending;
 use quorate_api::{Mode, Page};
 use quorate_client::{Client, Semaphore, Shard, Shards};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::interceptor::Handling::{Delay, Ignore, Reject};
 use super::interceptor::{Interceptor, Request};
@@ -36,6 +36,19 @@ fn h5_a_view_without_the_waiters_own_join_grants_no_permit() {
         drop(holders);
         assert!(waiter.await.unwrap().token() > removed.token);
     });
+}
+
+#[test]
+fn h5_a_free_permit_takes_two_round_trips_and_one_more_for_the_name() {
+    for (limit, round_trips) in [(2, 2), (1, 3)] {
+        with_one_node(async |nodes, test| {
+            let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+            network.set_rule(|_| Delay(500));
+            let began = Instant::now();
+            let _permit = semaphore(&client, limit).acquire().await.unwrap();
+            assert_eq!(began.elapsed().as_millis() / 500, round_trips);
+        });
+    }
 }
 
 #[test]
