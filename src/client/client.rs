@@ -37,6 +37,9 @@ use crate::transport::tls::IdentitySources;
 /// [safe](Action::retry_is_safe), or if it is a write of a [`Lease`](crate::Lease). Every request
 /// finishes by its deadline.
 ///
+/// Concurrent lookups, and concurrent writes in `cp`, share requests automatically. Each call still
+/// has its own result and timeout, so let all tasks of a process use clones of one client.
+///
 /// In `ap`, the client also moves from an unsure server to a sure one. A client with a lease also
 /// moves from a server that cannot reach a majority to one that can.
 ///
@@ -60,6 +63,8 @@ pub struct Client {
     mode: Mode,
     options: CallOptions,
     rounds: Rounds,
+    /// The server at which requests begin, if not the one that responded last.
+    first_server: Option<ServerPosition>,
 }
 
 /// Low-level requests. A rejection by the registry is a result, not an error.
@@ -67,7 +72,7 @@ impl Client {
     /// Sends a request to one server after another, until one returns a result or the timeout
     /// expires.
     pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
-        let (value, _) = self.call_at(call).await?;
+        let (value, _) = self.call_preferring_leader(call).await?;
         Ok(value)
     }
 
@@ -154,7 +159,7 @@ impl Client {
     /// servers for a sure response.
     pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {
         let deadline = deadline_in(self.options.timeout);
-        let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
+        let (reply, server) = self.call_preferring_leader(Call::query(self.mode, query)).await?;
 
         // `may_delay_request` counts the search, and lets only an occasional request make one.
         if is_sure(&reply) || !self.servers.may_delay_request() {
@@ -194,7 +199,16 @@ impl Client {
 
     /// Starts the attempts of one request, whose deadline is `timeout` from now.
     pub(crate) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
-        self.servers.attempts(timeout, resend, self.rounds)
+        let mut attempts = self.servers.attempts(timeout, resend, self.rounds);
+        if let Some(server) = self.first_server {
+            attempts.begin_at(server);
+        }
+        attempts
+    }
+
+    /// Returns a client whose requests begin at this server.
+    pub(crate) fn beginning_at(&self, server: ServerPosition) -> Self {
+        Self { first_server: Some(server), ..self.clone() }
     }
 
     pub(crate) fn env(&self) -> &dyn ClientEnv {
@@ -496,7 +510,8 @@ impl ClientBuilder {
             options.timeout = timeout;
         }
         let mode = self.mode.unwrap_or(Mode::Cp);
-        Ok(Client { servers: Arc::new(servers), mode, options, rounds: Rounds::UntilDeadline })
+        let rounds = Rounds::UntilDeadline;
+        Ok(Client { servers: Arc::new(servers), mode, options, rounds, first_server: None })
     }
 }
 

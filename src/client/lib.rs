@@ -51,9 +51,11 @@ mod error;
 mod event;
 
 // One request, to whichever server responds.
+mod busy;
 mod client;
 mod entries;
 mod hedge;
+mod lookup;
 mod transport;
 
 // Whatever lasts longer than one request.

@@ -18,15 +18,17 @@ use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
     DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody,
-    MessageBody, Mode, NameSelection, NodeId, Outcome, Permissions, Query, QueryResult, ReadyBody,
-    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
-    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
+    MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions, Query, QueryResult,
+    ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
+    SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease,
+    message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use super::access::AccessToken;
+use super::batching::Batchable;
 use super::connection::Response;
 use super::epoch::OwnLease;
 use super::options::CallOptions;
@@ -64,6 +66,8 @@ pub struct Call<'a, T, E> {
     pub(crate) token: Option<&'a AccessToken>,
     /// The lease whose epoch each attempt carries.
     pub(crate) lease: Option<&'a OwnLease>,
+    /// The content of the request, if its attempts may share requests with others.
+    pub(crate) batchable: Option<Batchable<'a>>,
 }
 
 impl<T, E> fmt::Debug for Call<'_, T, E> {
@@ -131,6 +135,7 @@ impl<'a, T, E> Call<'a, T, E> {
             target: Target::AnyNode,
             token: None,
             lease: None,
+            batchable: None,
         }
     }
 
@@ -143,9 +148,9 @@ impl<'a, T, E> Call<'a, T, E> {
         T: 'a,
         E: 'a,
     {
-        let Call { request, read, resend, target, token, lease } = self;
+        let Call { request, read, resend, target, token, lease, batchable } = self;
         let read = Box::new(move |response: &Response| convert(read(response), response));
-        Call { request, read, resend, target, token, lease }
+        Call { request, read, resend, target, token, lease, batchable }
     }
 
     /// Makes the call of this action a write under a lease, which fails over if that is safe.
@@ -172,11 +177,12 @@ impl<'a, T, E> Call<'a, T, E> {
 impl<'a> Call<'a, (), ()> {
     /// Executes one command.
     pub fn execute(mode: Mode, action: &'a Action) -> Call<'a, Reply<Outcome>, CommandError> {
-        Call::new(
+        let call = Call::new(
             Resend::if_idempotent(action.retry_is_safe()),
             move |options| Ok(request::command(mode, action, options)),
             move |response| response::parse_command(mode, action, response),
-        )
+        );
+        Call { batchable: Batchable::write(mode, action), ..call }
     }
 
     /// Executes one command that restores an entry. In `ap`, a name then needs no reservation,
@@ -252,10 +258,24 @@ impl<'a> Call<'a, (), ()> {
 
     /// Runs one query.
     pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<QueryResult>, Cause> {
-        Call::new(
+        let call = Call::new(
             Resend::Hedged,
             move |options| Ok(request::query(mode, query, options)),
             move |response| response::parse_query(mode, query, response),
+        );
+        Call { batchable: Batchable::query(mode, query), ..call }
+    }
+
+    /// Looks up several names in one read. A name has no result if the server has not read it, for
+    /// example because it is forbidden.
+    pub(crate) fn lookup(
+        mode: Mode,
+        names: &'a [Name],
+    ) -> Call<'a, Reply<Vec<Option<QueryResult>>>, Cause> {
+        Call::new(
+            Resend::Hedged,
+            move |options| Ok(request::lookup(mode, names, options)),
+            move |response| response::parse_lookup(mode, names.len(), response),
         )
     }
 

@@ -54,7 +54,7 @@ pub(super) struct Connection {
 }
 
 /// A whole response.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Response {
     pub status: u16,
     pub headers: HeaderMap,

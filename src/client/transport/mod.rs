@@ -6,6 +6,7 @@
 //! - [`call`]: a request as a value, which [`request`] encodes and [`response`] decodes
 //! - [`options`]: the timeout and the consistency of a request
 //! - [`server_client`]: one attempt at one server, over a [`connection`] from its [`pool`]
+//! - [`batching`]: lets concurrent attempts at one server share a request
 //! - [`leader`]: takes a membership change to the leader
 //! - [`failover`]: chooses the server of each attempt, with a [`backoff`] between the rounds
 //! - [`epoch`]: keeps the abandoned attempts under a lease from undoing later writes
@@ -33,6 +34,7 @@
 pub(crate) mod access;
 pub(crate) mod agreement;
 pub(crate) mod backoff;
+pub(crate) mod batching;
 pub(crate) mod call;
 pub(crate) mod connection;
 pub(crate) mod endpoint;

@@ -11,8 +11,9 @@ use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Condition, Consistency, Filter, Group, LeaseId, Member, Mode, Name, NameSelection,
-    Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, header, lease, write,
+    Action, Condition, Consistency, Filter, Group, LeaseId, LookupBody, Member, Mode, Name,
+    NameSelection, Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, header,
+    lease, write,
 };
 use serde::Serialize;
 
@@ -44,6 +45,19 @@ impl PreparedRequest {
 
     pub fn get(path: String) -> Self {
         Self::new(Method::GET, path, Vec::new())
+    }
+
+    /// Returns the request that checks whether a server responds at all.
+    pub fn probe() -> Self {
+        Self::get("/livez".to_owned())
+    }
+
+    /// Replaces the timeout of a request to a registry.
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        let (path, parameters) = split_at_timeout(&self.path);
+        let mut path = path.to_owned();
+        push_timeout(&mut path, timeout);
+        self.path = path + parameters;
     }
 
     fn delete(path: String) -> Self {
@@ -137,6 +151,19 @@ pub(super) fn query(mode: Mode, query: &Query, options: &CallOptions) -> Prepare
 
     push_forward(&mut path, mode, options);
     PreparedRequest::get(path)
+}
+
+/// Builds the request that looks up several names.
+pub(super) fn lookup(mode: Mode, names: &[Name], options: &CallOptions) -> PreparedRequest {
+    let body = LookupBody { names: names.iter().map(|name| name.as_str().into()).collect() };
+    let body = write::bytes(BODY_CAPACITY, &body);
+    let mut request = post(mode, format!("/v1/{mode}/lookup"), body, options);
+
+    push_consistency(&mut request.path, options);
+    if options.include_hidden && mode == Mode::Ap {
+        push(&mut request.path, "&include", "hidden");
+    }
+    request
 }
 
 fn query_path(mode: Mode, query: &Query) -> String {
@@ -278,8 +305,14 @@ fn lease_path(mode: Mode, lease: &LeaseId) -> String {
 }
 
 /// Appends the timeout, which has to be the first parameter.
-fn push_timeout(path: &mut String, timeout: Duration) {
+pub(super) fn push_timeout(path: &mut String, timeout: Duration) {
     push(path, "?timeout_ms", server_timeout_ms(timeout));
+}
+
+/// Returns the path before the timeout, and the parameters after it, each with a leading `&`.
+pub(super) fn split_at_timeout(path: &str) -> (&str, &str) {
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    (path, query.find('&').map_or("", |at| &query[at..]))
 }
 
 /// Returns the server's timeout, which is a tenth shorter than the client's, but by at most

@@ -16,8 +16,8 @@
 use std::str::FromStr;
 
 use quorate_api::{
-    Action, Code, DecodeError, FailureOutcome, FailureReason, Mode, Outcome, Provenance, Query,
-    QueryResult, ReceivedProblem, Rejection, Reply, Revision, header, read,
+    Action, Code, DecodeError, EntryBody, FailureOutcome, FailureReason, Mode, Outcome, Provenance,
+    Query, QueryResult, ReceivedProblem, Rejection, Reply, Revision, batch, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -112,6 +112,30 @@ pub(super) fn parse_query(
         Some(rejection) => with_headers(mode, response, QueryResult::Rejected(rejection)),
         None => Err(cause_of(mode, problem)),
     }
+}
+
+/// Parses the response to a lookup of `count` names.
+pub(super) fn parse_lookup(
+    mode: Mode,
+    count: usize,
+    response: &Response,
+) -> Result<Reply<Vec<Option<QueryResult>>>, Cause> {
+    if response.status != 200 {
+        return Err(failure(mode, response));
+    }
+
+    let parse_result = |(status, body)| {
+        if status == 200 {
+            let entry = serde_json::from_slice::<EntryBody>(body)?.entry(mode)?;
+            return Ok(Some(QueryResult::Entry(entry)));
+        }
+        let is_free = read::problem(mode, body)?.code == Code::NotFound;
+        Ok(is_free.then_some(QueryResult::Rejected(Rejection::NotFound)))
+    };
+    let results = batch::split_results(&response.body, count)
+        .and_then(|parts| parts.into_iter().map(parse_result).collect())
+        .map_err(|reason| unreadable(response, reason))?;
+    with_headers(mode, response, results)
 }
 
 /// Parses the response to a request that is independent of the mode.

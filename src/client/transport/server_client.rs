@@ -26,6 +26,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{Access, AccessToken};
+use super::batching::{Batchable, Lanes};
 use super::call::{Call, Target};
 use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::endpoint::{Endpoint, UrlError};
@@ -39,11 +40,11 @@ use super::request::PreparedRequest;
 use super::response;
 use crate::error::{CallError, Cause, CommandError, IoError};
 
-const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
+pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 
 /// A client of one server. It pools its connections, and supports any number of concurrent
-/// requests.
-#[derive(Debug)]
+/// requests. Clones share the connections.
+#[derive(Clone, Debug)]
 pub struct ServerClient {
     endpoint: Endpoint,
     /// The open connections that no request is using.
@@ -51,6 +52,8 @@ pub struct ServerClient {
     /// The pool for each address of the server's host name. Clients that differ only in their
     /// access token share these pools.
     pools: Arc<Mutex<BTreeMap<SocketAddr, Arc<ConnectionPool>>>>,
+    /// The requests in flight that later attempts may be batched behind.
+    pub(super) lanes: Arc<Lanes>,
 }
 
 impl ServerClient {
@@ -65,7 +68,7 @@ impl ServerClient {
     }
 
     fn from_endpoint(endpoint: Endpoint) -> Self {
-        Self { endpoint, idle: Arc::default(), pools: Arc::default() }
+        Self { endpoint, idle: Arc::default(), pools: Arc::default(), lanes: Arc::default() }
     }
 
     /// Returns the URL, the access token and the cluster id with which a request is sent now.
@@ -98,7 +101,8 @@ impl ServerClient {
         call: Call<'_, T, E>,
         options: &CallOptions,
     ) -> Result<T, E> {
-        self.attempt(&call, options).await
+        // A recorded history has to show each individual request.
+        self.attempt(&Call { batchable: None, ..call }, options).await
     }
 
     /// Does the work of [`call`](Self::call), but borrows the request so that it can be retried.
@@ -129,7 +133,7 @@ impl ServerClient {
 
         let prepared = (call.request)(options)?;
         let response =
-            self.exchange(prepared, call.token, options).await.map_err(E::from_command_error)?;
+            self.exchange_call(call, prepared, options).await.map_err(E::from_command_error)?;
         (call.read)(&response)
     }
 
@@ -147,7 +151,7 @@ impl ServerClient {
             let mut prepared = (call.request)(&options)?;
             let mut attempt = lease.begin_attempt();
             prepared.headers.extend(attempt.header().map(|epoch| (EPOCH, epoch.to_string())));
-            let response = self.exchange(prepared, call.token, &options).await;
+            let response = self.exchange_call(call, prepared, &options).await;
 
             let table_epoch = response.as_ref().ok().and_then(response::higher_epoch);
             if table_epoch.is_some_and(|epoch| attempt.adopt(epoch)) {
@@ -164,8 +168,29 @@ impl ServerClient {
         }
     }
 
+    /// Sends the request of a call, which may share a batch unless it has its own access token.
+    async fn exchange_call<T, E>(
+        &self,
+        call: &Call<'_, T, E>,
+        prepared: PreparedRequest,
+        options: &CallOptions,
+    ) -> Result<Response, CommandError> {
+        match (call.batchable, call.token) {
+            (Some(batchable), None) => self.exchange_batched(batchable, prepared, options).await,
+            (_, token) => self.exchange(prepared, token, options).await,
+        }
+    }
+
+    /// Checks that the server responds. Concurrent probes share their requests, so that a burst of
+    /// writes from an idle client does not open a connection for each.
+    pub(super) async fn probe(&self, timeout: Duration) -> Result<(), Cause> {
+        let options = CallOptions::with_timeout(timeout);
+        let probing = self.exchange_batched(Batchable::Probe, PreparedRequest::probe(), &options);
+        probing.await.map(drop).map_err(Cause::from_command_error)
+    }
+
     /// Sends one request and reads the whole response, within `options.timeout`.
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         prepared: PreparedRequest,
         token: Option<&AccessToken>,
@@ -391,6 +416,8 @@ impl ServerClient {
             },
             idle: self.idle.clone(),
             pools: self.pools.clone(),
+            // A batch has one access token.
+            lanes: Arc::default(),
         }
     }
 }

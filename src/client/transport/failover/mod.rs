@@ -15,10 +15,12 @@
 //! and retries at the first that responds. If all retries fail, the outcome is unknown because of
 //! server 1.
 //!
-//! [`servers`] has the state that all requests share, [`responsive`] skips silent servers, and
-//! [`failures`] combines the failed attempts into one error.
+//! [`servers`] has the state that all requests share, [`responsive`] skips silent servers,
+//! [`failures`] combines the failed attempts into one error, and [`leader_hint`] is where the calls
+//! of a busy client begin.
 
 mod failures;
+mod leader_hint;
 mod responsive;
 mod servers;
 
@@ -32,6 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use self::failures::{Failure, Failures};
 use self::responsive::PROBE_DELAY;
+pub(super) use self::servers::lock;
 pub(crate) use self::servers::{SEARCH_PAUSE, ServerPosition, Servers};
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::backoff::Backoff;
@@ -119,6 +122,15 @@ impl Servers {
 
 /// Before an attempt: choosing its server and its timeout.
 impl Attempts<'_> {
+    /// Begins at another server than the client's own, unless probes have to choose one. The client
+    /// does not move there.
+    pub fn begin_at(&mut self, server: ServerPosition) {
+        if !self.begins_with_probes {
+            self.first = server;
+            self.current = server;
+        }
+    }
+
     /// Returns the next attempt to make. Fails if the server's name cannot be resolved, or if the
     /// server fails a probe. The request itself has not been sent to that server then.
     pub async fn next(&mut self) -> Result<Attempt, Cause> {
@@ -137,7 +149,7 @@ impl Attempts<'_> {
         let is_risky =
             has_one_chance && self.servers.count() > 1 && !client.has_responded_recently();
         if is_confirming_rejection || is_risky {
-            client.get("/livez", self.preparation_timeout()).await?;
+            client.probe(self.preparation_timeout()).await?;
         }
 
         // A request that cannot be retried gets all the remaining time once it is sent.

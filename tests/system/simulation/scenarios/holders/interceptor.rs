@@ -17,7 +17,7 @@ use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream,
 };
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::HTTP_PORT;
 use crate::credentials::{ADMIN, access_token};
@@ -31,6 +31,8 @@ const TOLERANCE_MS: u64 = 24;
 const BUFFER_LEN: usize = 64 << 10;
 const UNAUTHORIZED: &str =
     r#"{"title":"","status":401,"code":"unauthorized","outcome":"not_applied","retryable":false}"#;
+const NO_SUCH_ROUTE: &str =
+    r#"{"title":"","status":404,"code":"no_such_route","outcome":"not_applied","retryable":false}"#;
 
 /// The treatment of a request. A new rule also applies to the rest of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +40,10 @@ pub enum Handling {
     Forward,
     /// The node gets the request immediately, but its response is this many milliseconds late.
     Delay(u64),
+    /// The node gets the request this many milliseconds late.
+    Hold(u64),
+    /// The response is `no_such_route`, as from an older server.
+    NoSuchRoute,
     /// The connection stays open and silent.
     Ignore,
     /// The connection is closed.
@@ -171,12 +177,10 @@ impl Interceptor {
             match self.handling(&request) {
                 Handling::Ignore => {}
                 Handling::Reset => return Ok(()),
-                Handling::Reject => {
-                    let head = format!("HTTP/1.1 401 \r\nContent-Length: {}", UNAUTHORIZED.len());
-                    writer.write_all(format!("{head}\r\n\r\n{UNAUTHORIZED}").as_bytes()).await?;
-                }
+                Handling::Reject => respond(&mut writer, 401, UNAUTHORIZED).await?,
+                Handling::NoSuchRoute => respond(&mut writer, 404, NO_SUCH_ROUTE).await?,
                 // The response is over when the client closes the connection or uses it again.
-                Handling::Forward | Handling::Delay(_) => tokio::select! {
+                Handling::Forward | Handling::Delay(_) | Handling::Hold(_) => tokio::select! {
                     result = self.forward(&request, &text, &mut writer) => return result,
                     _ = reader.fill_buf() => {}
                 },
@@ -191,6 +195,9 @@ impl Interceptor {
         text: &str,
         client: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
+        if let Handling::Hold(ms) = self.handling(request) {
+            sleep(Duration::from_millis(ms)).await;
+        }
         let ip = self.nodes[self.nodes.len().min(request.server as usize) - 1];
         let mut node = self.env.connect(SocketAddr::new(ip, HTTP_PORT)).await?;
         node.write_all(text.as_bytes()).await?;
@@ -202,10 +209,10 @@ impl Interceptor {
                 let mut piece = Vec::with_capacity(BUFFER_LEN);
                 let Ok(1..) = node.read_buf(&mut piece).await else { return };
                 let delay_ms = match self.handling(request) {
-                    Handling::Forward => 0,
+                    Handling::Forward | Handling::Hold(_) => 0,
                     Handling::Delay(ms) => ms,
                     Handling::Ignore => continue,
-                    Handling::Reset | Handling::Reject => return,
+                    Handling::Reset | Handling::Reject | Handling::NoSuchRoute => return,
                 };
                 let _ = sender.send((Instant::now() + Duration::from_millis(delay_ms), piece));
             }
@@ -219,6 +226,15 @@ impl Interceptor {
         };
         tokio::join!(receive, deliver).1
     }
+}
+
+async fn respond(
+    client: &mut (impl AsyncWrite + Unpin),
+    status: u16,
+    body: &str,
+) -> io::Result<()> {
+    let head = format!("HTTP/1.1 {status} \r\nContent-Length: {}", body.len());
+    client.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await
 }
 
 /// Reads the head and the body of a request.

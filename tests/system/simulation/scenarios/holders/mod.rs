@@ -1,12 +1,14 @@
-//! The decisions of the Rust client, one condition at a time (protocol H2 to H12).
+//! The decisions of the Rust client, one condition at a time (protocol H2 to H13).
 //!
 //! - [`interceptor`]: the fixture, which records a client's requests and injects faults into them
 //! - [`attempts`]: which server is asked when, and over which connection
+//! - [`batches`]: what concurrent calls share
 //! - [`entries`]: restoring entries, and choosing the server of an `ap` lease
 //! - [`releases`]: shutdowns, and releases that fail
 //! - [`permits`]: when the work under a permit or a shard may begin, and when it has to end
 
 mod attempts;
+mod batches;
 mod entries;
 mod interceptor;
 mod permits;
