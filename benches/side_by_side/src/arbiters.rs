@@ -68,7 +68,9 @@ async fn print_rates(
     let cluster = system.start(3).await?;
     let mut row = format!("| {}{label} |", system.name);
     for clients in [1, CLIENTS, MANY_CLIENTS] {
-        let values = load::run(&cluster, Load { works, clients, names: 1, time }).await?;
+        let values =
+            load::run(&cluster, Load { works, clients, shares_library: false, names: 1, time })
+                .await?;
         let (_, rate) =
             values.iter().find(|(of, _)| *of == Metric::Throughput).context("no rate")?;
         row += &format!(" {rate:.0} |");
@@ -137,7 +139,13 @@ async fn contest(cluster: &Cluster, prefix: &'static str) -> anyhow::Result<Cont
 /// Repeats the contest while many clients register and unregister other names at full speed.
 async fn contest_under_load(cluster: &Cluster) -> anyhow::Result<Contests> {
     let works = &[Work::Register, Work::Unregister];
-    let load = Load { works, clients: MANY_CLIENTS, names: 1, time: Duration::from_secs(600) };
+    let load = Load {
+        works,
+        clients: MANY_CLIENTS,
+        shares_library: false,
+        names: 1,
+        time: Duration::from_secs(600),
+    };
     let contests = async {
         sleep(2 * load::WARM_UP).await;
         contest(cluster, "busy").await

@@ -1,6 +1,7 @@
 //! A client connection. Every system receives the same requests, in its fastest protocol.
 
 use std::fmt::{self, Display};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::select;
 
+use super::library;
 use super::systems::Kind;
 use super::zookeeper::{JuteRequest, Session};
 
-const OWNER: &str = "10.0.0.5:4000";
+pub const OWNER: &str = "10.0.0.5:4000";
 const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of names in one request, which is etcd's default limit for a transaction.
 pub const BATCH_LEN_MAX: u64 = 128;
@@ -70,6 +72,10 @@ pub enum Connection {
         driver: Box<h2::client::Connection<TcpStream>>,
     },
     ZooKeeper(Session),
+    /// A connection to etcd that other callers use too.
+    SharedGrpc(h2::client::SendRequest<Bytes>),
+    /// Quorate's Rust client, which other callers may use too.
+    Library(quorate_client::Client),
 }
 
 impl Connection {
@@ -92,20 +98,12 @@ impl Connection {
     pub async fn send(&mut self, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Http { sender, driver } => driven(driver, http(sender, mode, work, name)).await,
-            Self::Grpc { sender, driver } => {
-                let (method, message, expected) = match work {
-                    Work::Register | Work::RegisterUnreserved => {
-                        ("Txn", create(name.as_bytes()), SUCCEEDED)
-                    }
-                    Work::Lookup => ("Range", field(KEY, name.as_bytes()), KEY_VALUES),
-                    Work::Unregister => ("DeleteRange", field(KEY, name.as_bytes()), DELETED),
-                    Work::List => {
-                        let range = [field(KEY, b"service-"), field(RANGE_END, b"service.")];
-                        ("Range", range.concat(), KEY_VALUES)
-                    }
-                };
-                driven(driver, grpc(sender, method, &message, expected)).await
+            Self::Grpc { sender, driver } => driven(driver, etcd(sender, work, name)).await,
+            Self::SharedGrpc(sender) => {
+                poll_fn(|cx| sender.poll_ready(cx)).await?;
+                etcd(sender, work, name).await
             }
+            Self::Library(client) => library::call(client, work, name).await,
             Self::ZooKeeper(session) => zookeeper(session, work, name).await,
         }
     }
@@ -129,6 +127,7 @@ impl Connection {
                 let nodes = names.iter().map(|name| create_node(name)).collect();
                 send_zookeeper(session, &[JuteRequest::Multi(nodes)]).await
             }
+            Self::SharedGrpc(_) | Self::Library(_) => bail!("a shared client fills no cluster"),
         }
     }
 }
@@ -233,6 +232,23 @@ async fn exchange(
     let request = request.header(HOST, "localhost").body(Full::new(Bytes::from(body)))?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
+}
+
+async fn etcd(
+    sender: &mut h2::client::SendRequest<Bytes>,
+    work: Work,
+    name: &str,
+) -> anyhow::Result<()> {
+    let (method, message, expected) = match work {
+        Work::Register | Work::RegisterUnreserved => ("Txn", create(name.as_bytes()), SUCCEEDED),
+        Work::Lookup => ("Range", field(KEY, name.as_bytes()), KEY_VALUES),
+        Work::Unregister => ("DeleteRange", field(KEY, name.as_bytes()), DELETED),
+        Work::List => {
+            let range = [field(KEY, b"service-"), field(RANGE_END, b"service.")];
+            ("Range", range.concat(), KEY_VALUES)
+        }
+    };
+    grpc(sender, method, &message, expected).await
 }
 
 /// Sends a request to etcd. It has succeeded if the first byte after the response's header is

@@ -1,6 +1,7 @@
 //! Generates closed-loop load, in which each client sends one request at a time, and measures the
 //! resources that the nodes use.
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::connection::{BATCH_LEN_MAX, Connection, Work};
+use super::library;
 use super::report::{Metric, Value};
 use super::systems::{Cluster, Kind};
 
@@ -19,12 +21,14 @@ pub const WARM_UP: Duration = Duration::from_millis(500);
 /// The number of connections that fill a cluster.
 const FILLERS: usize = 16;
 
-/// Clients, each with its own connection.
+/// Clients, each of which sends one request at a time.
 #[derive(Clone, Copy)]
 pub struct Load {
     /// The requests that each client cycles through.
     pub works: &'static [Work],
     pub clients: usize,
+    /// True if the clients are callers of one client library. Otherwise each has its own connection.
+    pub shares_library: bool,
     /// The number of prefilled names, which are the targets of lookups.
     pub names: u64,
     pub time: Duration,
@@ -79,19 +83,33 @@ pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Runs the load and returns the measurements.
-pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
-    let nodes = &cluster.nodes;
+/// Returns the connections between which each client rotates. One that has to be opened again after
+/// a failure comes with its address.
+async fn connect(
+    cluster: &Cluster,
+    load: Load,
+) -> anyhow::Result<Vec<Vec<(Option<SocketAddr>, Connection)>>> {
+    if load.shares_library {
+        let callers = library::connect(cluster, load.clients).await?.into_iter();
+        return Ok(callers.map(|own| own.into_iter().map(|it| (None, it)).collect()).collect());
+    }
+
     // With fewer clients than nodes, clients rotate between nodes, because the leader is random.
-    let nodes_each = nodes.len().div_ceil(load.clients);
+    let nodes_each = cluster.nodes.len().div_ceil(load.clients);
     let mut connections = Vec::new();
     for at in 0..load.clients {
         let mut own = Vec::new();
-        for node in nodes.iter().cycle().skip(at).take(nodes_each) {
-            own.push((node.addr, Connection::open(cluster.kind, node.addr).await?));
+        for node in cluster.nodes.iter().cycle().skip(at).take(nodes_each) {
+            own.push((Some(node.addr), Connection::open(cluster.kind, node.addr).await?));
         }
         connections.push(own);
     }
+    Ok(connections)
+}
+
+/// Runs the load and returns the measurements.
+pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
+    let connections = connect(cluster, load).await?;
     let begin = Instant::now() + WARM_UP;
     let kind = cluster.kind;
     let mode = cluster.mode;
@@ -115,10 +133,13 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                     Work::Lookup | Work::List => (at + count * load.clients) as u64 % load.names,
                 };
                 let name = name(number);
-                let (addr, connection) = &mut own[count % nodes_each];
+                let turn = count % own.len();
+                let (addr, connection) = &mut own[turn];
                 let result = connection.send(mode, work, &name).await;
                 let took = sent.elapsed();
-                if result.is_err() {
+                if result.is_err()
+                    && let Some(addr) = addr
+                {
                     *connection = Connection::open(kind, *addr).await?;
                 }
                 if sent + took >= begin {

@@ -4,6 +4,7 @@
 //! - [`workloads`] lists what is measured.
 //! - [`systems`] starts clusters, with one [`process`] for each server. [`floor`] is HTTP alone.
 //! - [`load`] runs clients over [`connection`]s. [`zookeeper`] implements ZooKeeper's protocol.
+//! - [`library`] lets callers share one client library instead.
 //! - [`watchers`] runs a writer beside many readers of [`events`].
 //! - [`overload`], [`regions`] and [`arbiters`] are separate runs. [`delay`] slows the links.
 //! - [`report`] collects the figures, [`plot`] draws them, and [`page`] writes the page.
@@ -13,6 +14,7 @@ mod connection;
 mod delay;
 mod events;
 mod floor;
+mod library;
 mod load;
 mod overload;
 mod page;
@@ -60,6 +62,9 @@ struct Args {
     /// Measure only registrations and lookups.
     #[arg(long)]
     requests_only: bool,
+    /// Measure only registrations and lookups through the Rust client, in cp and beside etcd.
+    #[arg(long, conflicts_with_all = ["overload", "regions", "arbiters", "write"])]
+    library_only: bool,
     /// Measure only cp and etcd under open-loop overload, beside lock holders.
     #[arg(long, conflicts_with_all = ["requests_only", "regions", "write"])]
     overload: bool,
@@ -190,7 +195,7 @@ fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
         args.baseline.iter().map(|program| System::new("baseline cp", Kind::Quorate, program)),
     );
     candidates.retain(|system| args.only.is_empty() || args.only.contains(&system.kind));
-    if args.overload || args.regions {
+    if args.overload || args.regions || args.library_only {
         candidates
             .retain(|it| matches!((it.kind, it.mode), (Kind::Quorate | Kind::Etcd, Mode::Cp)));
     }

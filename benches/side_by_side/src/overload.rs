@@ -46,7 +46,13 @@ pub async fn measure(systems: &[System], time: Duration) -> anyhow::Result<()> {
         for system in systems {
             let cluster = system.start(3).await?;
             load::fill(&cluster, 0..LIST_LEN).await?;
-            let closed_loop = Load { works, clients: 64, names: LIST_LEN, time: CAPACITY_TIME };
+            let closed_loop = Load {
+                works,
+                clients: 64,
+                shares_library: false,
+                names: LIST_LEN,
+                time: CAPACITY_TIME,
+            };
             let figures = load::run(&cluster, closed_loop).await?;
             let throughput = figures.iter().find(|(metric, _)| *metric == Metric::Throughput);
             let capacity = throughput.context("the throughput was not measured")?.1;

@@ -9,15 +9,17 @@ use super::plot::{self, Bar, BarGroup};
 use super::process::{first_line, number_of};
 use super::report::{LOSS, Metric, Report, Row, Workload, short};
 use super::systems::{Kind, System};
-use super::workloads::MANY_CLIENTS;
+use super::workloads::{CLIENTS, MANY_CLIENTS};
 
 pub const PATH: &str = "benches/README.md";
 
 /// Returns the rows of the picture. Their choice does not depend on which system wins.
-fn picture_rows(args: &Args) -> [Row; 8] {
+fn picture_rows(args: &Args) -> [Row; 10] {
     [
         (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Throughput),
         (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Throughput),
+        (Workload::LibraryRegistrations { callers: CLIENTS }, Metric::Throughput),
+        (Workload::LibraryLookups { callers: CLIENTS }, Metric::Throughput),
         (Workload::Registrations { clients: 1 }, Metric::Median),
         (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Disk),
         (Workload::Watchers, Metric::EventDelay),

@@ -18,6 +18,8 @@ const LEAST: f64 = 0.005;
 pub enum Workload {
     Registrations { clients: usize },
     Lookups { clients: usize },
+    LibraryRegistrations { callers: usize },
+    LibraryLookups { callers: usize },
     Watchers,
     JustStarted,
     KilledLeader,
@@ -36,6 +38,16 @@ impl Display for Workload {
             Self::Registrations { clients: 1 } => write!(f, "Registrations, 1 client"),
             Self::Registrations { clients } => write!(f, "Registrations, {clients} clients"),
             Self::Lookups { clients } => write!(f, "Lookups, {clients} clients"),
+            Self::LibraryRegistrations { callers: 1 } => {
+                write!(f, "Rust client: registrations, 1 caller")
+            }
+            Self::LibraryRegistrations { callers } => {
+                write!(f, "Rust client: registrations, {callers} callers")
+            }
+            Self::LibraryLookups { callers: 1 } => write!(f, "Rust client: lookups, 1 caller"),
+            Self::LibraryLookups { callers } => {
+                write!(f, "Rust client: lookups, {callers} callers")
+            }
             Self::Watchers => {
                 write!(f, "{WRITES_PER_SECOND} writes a second, {} watchers", grouped(WATCHERS))
             }

@@ -24,13 +24,20 @@ pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
     let mut runs = systems.iter().map(|system| SystemRun { system, args }).collect::<Vec<_>>();
     for _ in 0..args.rounds.get() {
         for run in &runs {
-            let result = run.requests(report).await;
-            report.check(run.system, "registrations and lookups", result);
+            if !args.library_only {
+                let result = run.requests(report).await;
+                report.check(run.system, "registrations and lookups", result);
+            }
+            if run.system.mode == Mode::Cp && matches!(run.system.kind, Kind::Quorate | Kind::Etcd)
+            {
+                let result = run.library_calls(report).await;
+                report.check(run.system, "the Rust client", result);
+            }
         }
         // The order alternates, because the speed of a machine drifts.
         runs.reverse();
     }
-    if args.requests_only {
+    if args.requests_only || args.library_only {
         return;
     }
 
@@ -60,7 +67,7 @@ struct SystemRun<'a> {
 
 impl SystemRun<'_> {
     fn load(&self, works: &'static [Work], clients: usize) -> Load {
-        Load { works, clients, names: FIRST_NAMES, time: self.args.time }
+        Load { works, clients, shares_library: false, names: FIRST_NAMES, time: self.args.time }
     }
 
     /// Returns a new cluster with the first names.
@@ -87,6 +94,20 @@ impl SystemRun<'_> {
         for clients in [1, CLIENTS, MANY_CLIENTS] {
             let values = load::run(&cluster, self.load(&[Work::Register], clients)).await;
             report.add(self.system, Workload::Registrations { clients }, values);
+        }
+        Ok(())
+    }
+
+    async fn library_calls(&self, report: &mut Report) -> anyhow::Result<()> {
+        let cluster = self.filled_cluster().await?;
+        let load = |works, callers| Load { shares_library: true, ..self.load(works, callers) };
+        for callers in [1, CLIENTS] {
+            let values = load::run(&cluster, load(&[Work::Lookup], callers)).await;
+            report.add(self.system, Workload::LibraryLookups { callers }, values);
+        }
+        for callers in [1, CLIENTS] {
+            let values = load::run(&cluster, load(&[Work::Register], callers)).await;
+            report.add(self.system, Workload::LibraryRegistrations { callers }, values);
         }
         Ok(())
     }
