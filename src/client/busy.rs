@@ -28,12 +28,12 @@ impl Client {
             return self.call_at(call).await;
         }
 
-        let hint = &self.servers().leader_hint;
+        let hint = &self.leader_hint;
         let counted = hint.begin_call();
         if counted.is_client_busy && hint.may_search() && self.servers().count() > 1 {
             let client = self.clone();
             tokio::spawn(async move {
-                client.servers().leader_hint.set_leader(client.find_leader().await);
+                client.leader_hint.set_leader(client.find_leader().await);
             });
         }
 
@@ -56,7 +56,7 @@ impl Client {
         };
 
         // Usually the leader is the same as before, and the followers need not be asked.
-        if let Some(known) = self.servers().leader_hint.leader()
+        if let Some(known) = self.leader_hint.leader()
             && if_leading(known).await.is_some()
         {
             return Some(known);

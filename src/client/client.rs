@@ -23,7 +23,7 @@ use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
 use crate::transport::endpoint::{UrlError, without_secrets};
 use crate::transport::env::ClientEnv;
-use crate::transport::failover::{Attempt, Attempts, Rounds, ServerPosition, Servers};
+use crate::transport::failover::{Attempt, Attempts, LeaderHint, Rounds, ServerPosition, Servers};
 use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::reload::Source;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
@@ -60,6 +60,8 @@ use crate::transport::tls::IdentitySources;
 pub struct Client {
     /// The servers, and the choice among them, which all clones share.
     servers: Arc<Servers>,
+    /// The server that the calls of a busy client try first instead.
+    pub(crate) leader_hint: Arc<LeaderHint>,
     mode: Mode,
     options: CallOptions,
     rounds: Rounds,
@@ -269,7 +271,8 @@ impl Client {
     /// request, [`Call::with_access_token`] is cheaper.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_access_token(&self, token: &AccessToken) -> Self {
-        Self { servers: Arc::new(self.servers.with_access_token(token)), ..self.clone() }
+        let servers = Arc::new(self.servers.with_access_token(token));
+        Self { servers, leader_hint: Arc::default(), ..self.clone() }
     }
 
     /// Sets the timeout of a request, including all retries.
@@ -511,7 +514,14 @@ impl ClientBuilder {
         }
         let mode = self.mode.unwrap_or(Mode::Cp);
         let rounds = Rounds::UntilDeadline;
-        Ok(Client { servers: Arc::new(servers), mode, options, rounds, first_server: None })
+        Ok(Client {
+            servers: Arc::new(servers),
+            leader_hint: Arc::default(),
+            mode,
+            options,
+            rounds,
+            first_server: None,
+        })
     }
 }
 

@@ -45,7 +45,7 @@ pub trait Registry: Send + Sync + 'static {
     ) -> Result<Reply<Outcome>, CommandFailure>;
 
     /// `cp`: waits until a registration has left the queue in which it was at the revision
-    /// `queued_at`, and returns its outcome. This has no deadline, and cancelling it changes nothing.
+    /// `queued_at`, and returns its outcome. It has no deadline, and is cancel-safe.
     async fn wait_for_turn(
         &self,
         _waiter: &QueuedName,

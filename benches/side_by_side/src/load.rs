@@ -27,7 +27,7 @@ pub struct Load {
     /// The requests that each client cycles through.
     pub works: &'static [Work],
     pub clients: usize,
-    /// True if the clients are callers of one client library. Otherwise each has its own connection.
+    /// True if the clients are callers of one client library. Otherwise each has a connection.
     pub shares_library: bool,
     /// The number of prefilled names, which are the targets of lookups.
     pub names: u64,

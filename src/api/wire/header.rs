@@ -1,8 +1,8 @@
 //! The names of Quorate's own HTTP headers.
 //!
 //! Most are response headers, which say who responded and how far the result can be trusted. They
-//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`], [`EPOCH`] and [`WAIT`] are
-//! request headers, and [`CLUSTER_ID`] is used in both directions.
+//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`], [`EPOCH`] and [`WAIT`]
+//! are request headers, and [`CLUSTER_ID`] is used in both directions.
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";

@@ -347,8 +347,8 @@ impl Lease {
         self.bind_for(Purpose::Bind, action, self.renewer.client.options().timeout).await
     }
 
-    /// Binds a name, or waits in its queue for up to `wait`. After `Queued`, the name may be granted
-    /// at any time, so the caller must either repeat this, or revoke the lease.
+    /// Binds a name, or waits in its queue for up to `wait`. After `Queued`, the name may be
+    /// granted at any time, so the caller must either repeat this, or revoke the lease.
     pub(crate) async fn bind_in_turn(
         &self,
         action: Action,

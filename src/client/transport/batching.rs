@@ -4,10 +4,10 @@
 //! that it would have got alone. Failover, retries and epochs therefore know nothing of batches. To
 //! them, the wait for a batch is a delay in the network.
 //!
-//! Attempts that may share a request use the same *lane*. While a lane has fewer than two requests,
-//! an attempt is sent immediately and unchanged. Otherwise it joins the lane's next batch, which is
-//! sent as soon as any request of the lane ends. For example, 20 concurrent lookups become two
-//! `GET`s and one `POST /lookup`.
+//! Attempts that may share a request use the same queue. While a queue has fewer than two requests
+//! in flight, an attempt is sent immediately and unchanged. Otherwise it joins the queue's next
+//! batch, which is sent as soon as any of those requests ends. For example, 20 concurrent lookups
+//! become two `GET`s and one `POST /lookup`.
 //!
 //! Each batch has a task of its own, so that a cancelled caller does not cancel the others.
 
@@ -24,11 +24,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::connection::Response;
 use super::failover::lock;
 use super::options::{CallOptions, deadline_in};
-use super::request::{self, PreparedRequest};
-use super::server_client::{EPOCH, ServerClient};
+use super::request::{self, EPOCH, PreparedRequest};
 use crate::error::{Cause, CommandError};
 
-/// The number of requests in a lane from which attempts are batched. With only one, two callers
+/// The number of requests in a queue from which attempts are batched. With only one, two callers
 /// would take turns, and each would wait twice as long as without batches.
 const SINGLE_REQUESTS_MAX: usize = 2;
 /// The longest time that a batch waits for the requests before it, which may be slow or lost.
@@ -99,9 +98,9 @@ fn written_key(action: &Action) -> Option<[&str; 2]> {
     }
 }
 
-/// Everything that the attempts of a lane have in common, and that applies to a whole batch.
+/// Everything that the attempts of a queue have in common, and that applies to a whole batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct LaneKey {
+struct QueueKey {
     route: BatchRoute,
     /// The timeout, in multiples of [`TIMEOUT_STEP_MS`].
     timeout_steps: u128,
@@ -122,8 +121,8 @@ enum BatchRoute {
     Probe,
 }
 
-impl LaneKey {
-    /// Returns the lane of a request, or `None` if the request has to be sent alone.
+impl QueueKey {
+    /// Returns the queue of a request, or `None` if the request has to be sent alone.
     fn of(batchable: Batchable, request: &PreparedRequest, timeout: Duration) -> Option<Self> {
         if timeout < TIMEOUT_MIN || request.path.len() + request.body.len() > REQUEST_BYTES_MAX {
             return None;
@@ -202,21 +201,21 @@ impl BatchRoute {
     }
 }
 
-/// The lanes of one server and one access token.
+/// The queues of one server and one access token.
 ///
-/// - A lane exists while it has a request. Each request has one [`LaneRequest`], whose drop counts
-///   it as ended, also after a cancellation.
+/// - A queue exists while it has a request. Each request has one [`CountedRequest`], whose drop
+///   counts it as ended, also after a cancellation.
 /// - An attempt joins a batch only until that batch is released, under the same lock. A lookup is
 ///   therefore always sent after it began.
 #[derive(Debug, Default)]
-pub(super) struct Lanes {
-    lanes: Mutex<HashMap<LaneKey, Lane>>,
+pub(super) struct BatchQueues {
+    queues: Mutex<HashMap<QueueKey, BatchQueue>>,
     /// The time until which the server is assumed to lack the lookup of several names.
     lacks_lookup_until: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
-struct Lane {
+struct BatchQueue {
     /// The number of requests that are in flight, and `next` if there is one.
     requests: usize,
     next: Option<NextBatch>,
@@ -245,19 +244,19 @@ struct BatchedAttempt {
 /// The response to one attempt of a batch, or `None` if the attempt has to be sent alone.
 type BatchedResult = Result<Option<Response>, CommandError>;
 
-/// A request that counts in its lane until this is dropped.
-struct LaneRequest {
-    lanes: Arc<Lanes>,
-    key: LaneKey,
+/// A request that counts in its queue until this is dropped.
+struct CountedRequest {
+    owner: Arc<BatchQueues>,
+    key: QueueKey,
 }
 
 /// The way in which an attempt is sent.
-enum LanePlace {
-    Alone(LaneRequest),
+enum QueuePlace {
+    Alone(CountedRequest),
     InBatch(oneshot::Receiver<BatchedResult>),
 }
 
-impl Lane {
+impl BatchQueue {
     /// Closes the next batch, and lets its task send it.
     fn release_next(&mut self) {
         if let Some(NextBatch { attempts, release, .. }) = self.next.take() {
@@ -276,22 +275,32 @@ impl NextBatch {
     }
 }
 
-impl Drop for LaneRequest {
+impl Drop for CountedRequest {
     fn drop(&mut self) {
-        let mut lanes = lock(&self.lanes.lanes);
-        let lane = lanes.get_mut(&self.key).expect("a lane exists while it has a request");
-        lane.release_next();
-        lane.requests -= 1;
-        if lane.requests == 0 {
-            lanes.remove(&self.key);
+        let mut queues = lock(&self.owner.queues);
+        let queue = queues.get_mut(&self.key).expect("a queue exists while it has a request");
+        queue.release_next();
+        queue.requests -= 1;
+        if queue.requests == 0 {
+            queues.remove(&self.key);
         }
     }
 }
 
-impl ServerClient {
-    /// Works like [`exchange`](Self::exchange), but may send the request as a part of a batch.
-    pub(super) async fn exchange_batched(
+/// The server to which requests and batches are sent.
+pub(super) trait BatchServer: Clone + Send + Sync + 'static {
+    fn send(
         &self,
+        request: PreparedRequest,
+        options: &CallOptions,
+    ) -> impl Future<Output = Result<Response, CommandError>> + Send;
+}
+
+impl BatchQueues {
+    /// Sends a request, alone or as a part of a batch, and returns its own response.
+    pub async fn exchange(
+        self: &Arc<Self>,
+        server: &impl BatchServer,
         batchable: Batchable<'_>,
         mut request: PreparedRequest,
         options: &CallOptions,
@@ -299,12 +308,12 @@ impl ServerClient {
         let deadline = deadline_in(options.timeout);
         let mut options = options.clone();
 
-        let key = LaneKey::of(batchable, &request, options.timeout);
-        let _counted = match key.and_then(|key| self.enter_lane(key, batchable, deadline, &options))
-        {
+        let key = QueueKey::of(batchable, &request, options.timeout);
+        let place = key.and_then(|key| self.enter(server, key, batchable, deadline, &options));
+        let _counted = match place {
             None => None,
-            Some(LanePlace::Alone(counted)) => Some(counted),
-            Some(LanePlace::InBatch(result)) => {
+            Some(QueuePlace::Alone(counted)) => Some(counted),
+            Some(QueuePlace::InBatch(result)) => {
                 // The batch's task responds in time, unless its runtime has stopped.
                 let Ok(Ok(result)) = timeout_at(deadline, result).await else {
                     return Err(CommandError::Unknown(Cause::TimedOut));
@@ -321,27 +330,28 @@ impl ServerClient {
                 None
             }
         };
-        self.exchange(request, None, &options).await
+        server.send(request, &options).await
     }
 
     /// Decides how an attempt is sent. Returns `None` if the server does not support its batch.
-    fn enter_lane(
-        &self,
-        key: LaneKey,
+    fn enter(
+        self: &Arc<Self>,
+        server: &impl BatchServer,
+        key: QueueKey,
         batchable: Batchable,
         deadline: Instant,
         options: &CallOptions,
-    ) -> Option<LanePlace> {
-        let mut lanes = lock(&self.lanes.lanes);
-        let lane = lanes.entry(key.clone()).or_default();
-        let counted = || LaneRequest { lanes: self.lanes.clone(), key };
-        if lane.requests < SINGLE_REQUESTS_MAX {
-            lane.requests += 1;
-            return Some(LanePlace::Alone(counted()));
+    ) -> Option<QueuePlace> {
+        let mut queues = lock(&self.queues);
+        let queue = queues.entry(key.clone()).or_default();
+        let counted = || CountedRequest { owner: self.clone(), key };
+        if queue.requests < SINGLE_REQUESTS_MAX {
+            queue.requests += 1;
+            return Some(QueuePlace::Alone(counted()));
         }
 
         if matches!(batchable, Batchable::Lookup(..))
-            && lock(&self.lanes.lacks_lookup_until).is_some_and(|until| Instant::now() < until)
+            && lock(&self.lacks_lookup_until).is_some_and(|until| Instant::now() < until)
         {
             return None;
         }
@@ -357,43 +367,44 @@ impl ServerClient {
             connect_timeout: options.connect_timeout,
             result: sender,
         };
-        if lane.next.as_ref().is_some_and(|next| !next.has_room_for(&attempt)) {
-            lane.release_next();
+        if queue.next.as_ref().is_some_and(|next| !next.has_room_for(&attempt)) {
+            queue.release_next();
         }
 
         let mut new_batch = None;
-        let next = lane.next.get_or_insert_with(|| {
+        let next = queue.next.get_or_insert_with(|| {
             let (release, released) = oneshot::channel();
-            lane.requests += 1;
+            queue.requests += 1;
             new_batch = Some(released);
             NextBatch { attempts: Vec::new(), bytes: 0, release }
         });
         next.bytes += attempt.item.len() + 1;
         next.attempts.push(attempt);
         if next.attempts.len() == BATCH_LEN_MAX {
-            lane.release_next();
+            queue.release_next();
         }
 
         // A runtime that is shutting down drops the task immediately, which takes the lock.
-        drop(lanes);
+        drop(queues);
         if let Some(released) = new_batch {
-            tokio::spawn(self.clone().run_batch(counted(), released));
+            tokio::spawn(self.clone().run_batch(server.clone(), counted(), released));
         }
-        Some(LanePlace::InBatch(result))
+        Some(QueuePlace::InBatch(result))
     }
 
     /// Waits until a batch is released, sends it, and gives each attempt its result.
     async fn run_batch(
-        self,
-        counted: LaneRequest,
+        self: Arc<Self>,
+        server: impl BatchServer,
+        counted: CountedRequest,
         mut released: oneshot::Receiver<Vec<BatchedAttempt>>,
     ) {
         let mut attempts = match timeout(WAIT_MAX, &mut released).await {
             Ok(attempts) => attempts.unwrap_or_default(),
             Err(_) => {
                 // If this batch has just been released, a later one is sent a little early.
-                if let Some(lane) = lock(&self.lanes.lanes).get_mut(&counted.key) {
-                    lane.release_next();
+                if let Some(queue) = lock(&self.queues).get_mut(&counted.key) {
+                    queue.release_next();
                 }
                 released.try_recv().unwrap_or_default()
             }
@@ -414,7 +425,7 @@ impl ServerClient {
         } else {
             tokio::select! {
                 biased;
-                response = self.exchange(request, None, &options) => response,
+                response = server.send(request, &options) => response,
                 () = all_cancelled(&mut attempts) => return,
             }
         };
@@ -440,7 +451,7 @@ impl ServerClient {
                 // A server of release 0.6.0 lacks the route, and a proxy may not pass it on.
                 if matches!((route, response.status), (BatchRoute::Lookup { .. }, 403..=405)) {
                     let until = Instant::now() + MISSING_ROUTE_PAUSE;
-                    *lock(&self.lanes.lacks_lookup_until) = Some(until);
+                    *lock(&self.lacks_lookup_until) = Some(until);
                 }
                 return vec![Ok(None); count];
             }

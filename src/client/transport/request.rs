@@ -20,6 +20,7 @@ use serde::Serialize;
 use super::options::CallOptions;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 const WAIT: HeaderName = HeaderName::from_static(header::WAIT);
 /// The longest timeout that a server accepts.
 const SERVER_TIMEOUT_MS_MAX: u64 = 30_000;

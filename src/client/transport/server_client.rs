@@ -26,7 +26,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{Access, AccessToken};
-use super::batching::{Batchable, Lanes};
+use super::batching::{BatchQueues, BatchServer, Batchable};
 use super::call::{Call, Target};
 use super::connection::{Connection, ExchangeError, Response, ResponseStart};
 use super::endpoint::{Endpoint, UrlError};
@@ -36,11 +36,9 @@ use super::health_check;
 use super::options::{CallOptions, deadline_in};
 use super::pool::ConnectionPool;
 use super::reload::Reloadable;
-use super::request::PreparedRequest;
+use super::request::{self, PreparedRequest};
 use super::response;
 use crate::error::{CallError, Cause, CommandError, IoError};
-
-pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 
 /// A client of one server. It pools its connections, and supports any number of concurrent
 /// requests. Clones share the connections.
@@ -53,7 +51,17 @@ pub struct ServerClient {
     /// access token share these pools.
     pools: Arc<Mutex<BTreeMap<SocketAddr, Arc<ConnectionPool>>>>,
     /// The requests in flight that later attempts may be batched behind.
-    pub(super) lanes: Arc<Lanes>,
+    batches: Arc<BatchQueues>,
+}
+
+impl BatchServer for ServerClient {
+    fn send(
+        &self,
+        request: PreparedRequest,
+        options: &CallOptions,
+    ) -> impl Future<Output = Result<Response, CommandError>> + Send {
+        self.exchange(request, None, options)
+    }
 }
 
 impl ServerClient {
@@ -68,7 +76,7 @@ impl ServerClient {
     }
 
     fn from_endpoint(endpoint: Endpoint) -> Self {
-        Self { endpoint, idle: Arc::default(), pools: Arc::default(), lanes: Arc::default() }
+        Self { endpoint, idle: Arc::default(), pools: Arc::default(), batches: Arc::default() }
     }
 
     /// Returns the URL, the access token and the cluster id with which a request is sent now.
@@ -150,7 +158,9 @@ impl ServerClient {
         loop {
             let mut prepared = (call.request)(&options)?;
             let mut attempt = lease.begin_attempt();
-            prepared.headers.extend(attempt.header().map(|epoch| (EPOCH, epoch.to_string())));
+            prepared
+                .headers
+                .extend(attempt.header().map(|epoch| (request::EPOCH, epoch.to_string())));
             let response = self.exchange_call(call, prepared, &options).await;
 
             let table_epoch = response.as_ref().ok().and_then(response::higher_epoch);
@@ -176,7 +186,9 @@ impl ServerClient {
         options: &CallOptions,
     ) -> Result<Response, CommandError> {
         match (call.batchable, call.token) {
-            (Some(batchable), None) => self.exchange_batched(batchable, prepared, options).await,
+            (Some(batchable), None) => {
+                self.batches.exchange(self, batchable, prepared, options).await
+            }
             (_, token) => self.exchange(prepared, token, options).await,
         }
     }
@@ -185,7 +197,8 @@ impl ServerClient {
     /// writes from an idle client does not open a connection for each.
     pub(super) async fn probe(&self, timeout: Duration) -> Result<(), Cause> {
         let options = CallOptions::with_timeout(timeout);
-        let probing = self.exchange_batched(Batchable::Probe, PreparedRequest::probe(), &options);
+        let probing =
+            self.batches.exchange(self, Batchable::Probe, PreparedRequest::probe(), &options);
         probing.await.map(drop).map_err(Cause::from_command_error)
     }
 
@@ -417,7 +430,7 @@ impl ServerClient {
             idle: self.idle.clone(),
             pools: self.pools.clone(),
             // A batch has one access token.
-            lanes: Arc::default(),
+            batches: Arc::default(),
         }
     }
 }

@@ -6,8 +6,8 @@
 //!   reader's [`ReaderSignal`]. If the reader is at 10, events up to 19 are published, and the
 //!   signal says 17, then the reader jumps to 17, and reads 17 to 19.
 //! - It pauses between wakeups, so that events accumulate and are sent in one write. A few
-//!   readers of a quiet server have no pause. It grows to 50 ms if hundreds of readers want the same
-//!   events of a busy server.
+//!   readers of a quiet server have no pause. It grows to 50 ms if hundreds of readers want the
+//!   same events of a busy server.
 //! - It shares the encoding of an event with the other readers that want all of its changes.
 //! - It measures the watch's *lag*, the age of the oldest event that has yet to be sent.
 

@@ -17,7 +17,8 @@
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
 //! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
 //! - Requests that wait for a name: [`waiting`]
-//! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`], [`messages`]
+//! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`],
+//!   [`messages`]
 //! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`],
 //!   [`page`]
 //!

@@ -23,6 +23,7 @@
 //! - [`proposal`]: a log command in its encoded form
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
+//! - `waiting_requests`: wakes the requests that wait for a name
 
 pub mod credentials;
 pub mod election;
@@ -42,6 +43,7 @@ pub mod state_machine;
 pub mod storage;
 pub mod table;
 pub mod types;
+mod waiting_requests;
 
 #[cfg(test)]
 mod tests;

@@ -28,11 +28,11 @@ use quorate_api::{ChangeSet, FailureReason};
 use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
-use super::requests::waits::WaitingRequests;
 use super::storage::log::cache;
 use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::storage::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
+use super::waiting_requests::WaitingRequests;
 use crate::credentials::ClusterCredentials;
 use crate::feed::Feed;
 use crate::panics;

@@ -120,8 +120,8 @@ impl Observed {
 async fn hold_lock(client: Client, worker: usize, observed: Shared, mut random: Random) {
     let election = Election::new(&client, "lock", "worker").unwrap().ttl(TTL);
     loop {
-        let patience = if worker == 0 { 1e6 } else { random.random_range(0.0..1.5_f64).powi(3) };
-        let Ok(held) = timeout(TTL.mul_f64(patience), election.campaign()).await else { continue };
+        let ttls = if worker == 0 { 1e6 } else { random.random_range(0.0..1.5_f64).powi(3) };
+        let Ok(held) = timeout(TTL.mul_f64(ttls), election.campaign()).await else { continue };
         let held = Arc::new(held.unwrap().release_on_drop());
         lock(&observed).locks.push(Arc::downgrade(&held));
         lock(&observed).lock_turns.push(worker);

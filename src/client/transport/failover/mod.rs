@@ -33,6 +33,7 @@ use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep};
 
 use self::failures::{Failure, Failures};
+pub(crate) use self::leader_hint::LeaderHint;
 use self::responsive::PROBE_DELAY;
 pub(super) use self::servers::lock;
 pub(crate) use self::servers::{SEARCH_PAUSE, ServerPosition, Servers};

@@ -17,7 +17,6 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::leader_hint::LeaderHint;
 use crate::error::Cause;
 use crate::event::{ClientEvent, EventHandler, MoveReason};
 use crate::transport::access::AccessToken;
@@ -44,8 +43,6 @@ pub(crate) struct Servers {
     address_seed: Option<u64>,
     /// The server that the next request tries first.
     last_good: Mutex<ServerPosition>,
-    /// The server that the calls of a busy client try first instead.
-    pub leader_hint: LeaderHint,
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
     /// True if a request has failed after a timeout, so that the next one has to begin with probes.
@@ -92,7 +89,6 @@ impl Servers {
             endpoints: endpoints.collect(),
             address_seed: None,
             last_good: Mutex::default(),
-            leader_hint: LeaderHint::default(),
             command_time: Mutex::default(),
             next_request_probes: AtomicBool::new(false),
             last_delay: Mutex::default(),

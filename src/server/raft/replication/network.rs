@@ -240,10 +240,11 @@ impl PeerClient {
 
         let is_alone = connection.outstanding() == 0 && !connection.is_closed();
         let delays_round = |began: &Option<Instant>| *began > Some(sent.sent_at);
+        let is_in_the_way = async { self.delayed_round.wait_for(delays_round).await.is_ok() };
         let response = tokio::select! {
             biased;
             response = connection.call(&request, &rpc.vote, time_left) => response?,
-            true = async { self.delayed_round.wait_for(delays_round).await.is_ok() }, if is_alone => {
+            true = is_in_the_way, if is_alone => {
                 self.overtaken = Some(sent);
                 return Err(network_error("a read needs a later heartbeat"));
             }

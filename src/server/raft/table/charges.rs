@@ -107,7 +107,7 @@ fn size_of_waiter(name: &Name, waiter: &Waiter) -> usize {
 }
 
 impl Table {
-    /// Applies `adjust` to the bytes that are charged to a waiter's lease, and to the waiter's size.
+    /// Applies `adjust` to the charge of a waiter's lease, and to the waiter's size.
     pub(super) fn charge_waiter(
         &mut self,
         name: &Name,

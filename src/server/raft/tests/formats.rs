@@ -300,9 +300,9 @@ fn steps_of_version_4_have_their_golden_bytes() {
 /// A later release must be able to add optional fields, and to read the records that lack them.
 #[test]
 fn a_record_of_version_4_may_have_further_fields() {
-    let release = LogCommand::Release { lease: 5, entries_max: 7, at: None };
+    let release = LogCommand::Release { lease: 5, entries_max: 7, at: Some(UnixMillis(9)) };
     let mut bytes = Proposal::encode(&release, v4::VERSION).unwrap().bytes().to_vec();
-    assert_eq!(bytes[4..], [0x83, 2, 5, 7], "an array of the variant and two fields");
+    assert_eq!(bytes[4..], [0x84, 2, 5, 7, 9], "an array of the variant and three fields");
 
     bytes[4] += 1;
     bytes.extend(b"\x63new");

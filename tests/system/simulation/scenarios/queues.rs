@@ -90,7 +90,7 @@ fn c21_a_handover_takes_one_log_entry_and_a_repeated_request_none() {
 }
 
 #[test]
-fn c21_a_waiter_that_has_left_is_told_so_and_never_gets_the_name() {
+fn c21_a_waiter_that_has_left_learns_that_and_never_gets_the_name() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let waiters = Waiters(&nodes, &test);
@@ -211,7 +211,7 @@ fn c21_a_full_table_takes_no_further_waiter_but_serves_those_that_it_has() {
 }
 
 #[test]
-fn c21_a_request_that_cannot_wait_is_told_why() {
+fn c21_a_request_that_cannot_wait_gets_the_reason() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let waiters = Waiters(&nodes, &test);
