@@ -59,6 +59,7 @@ pub use crate::model::epoch::{EPOCH_MAX, LeaseEpoch};
 pub use crate::model::event::{
     Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
+pub use crate::model::guard::{GUARDS_MAX, Guard};
 pub use crate::model::ident::{
     CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member,
     Meta, Mode, Name, NodeId, Owner, RecordId, SERVERS_MAX, portable_json,
@@ -102,6 +103,7 @@ pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, HeartbeatBody, PositionBody, StateBody};
 pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
+pub use crate::wire::guard::GuardBody;
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
     CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody,
@@ -124,7 +126,7 @@ pub use crate::wire::write::Problem;
 /// Writes and reads the bodies of batches.
 pub mod batch {
     pub use crate::wire::batch::{
-        command, commands, read_command, read_results, results, split_results,
+        command, commands, guarded_commands, read_command, read_results, results, split_results,
     };
 }
 

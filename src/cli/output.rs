@@ -354,7 +354,11 @@ pub(super) fn print_rejection(rejection: &Rejection, subject: &str, format: Form
 /// Describes a rejection, including the entry that caused it, if there is one.
 fn describe_problem(problem: &Problem, subject: &str) -> String {
     let code = problem.code.row().text;
+    let subject = problem.guard.map_or(subject, |name| name.as_str());
     let Some(entry) = problem.current else {
+        if problem.guard.is_some() {
+            return format!("rejected, {code}: {subject} has no owner");
+        }
         return format!("{}: {subject}", code.replace('_', " "));
     };
 

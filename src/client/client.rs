@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Consistency, Mode, Outcome, PAGE_LIMIT_MAX, Query, QueryResult, Reply, Revision,
+    Action, Consistency, Guard, Mode, Outcome, PAGE_LIMIT_MAX, Query, QueryResult, Reply, Revision,
 };
 use tokio::time::Instant;
 
@@ -144,17 +144,16 @@ impl Client {
         self.call(Call::execute(self.mode, action)).await
     }
 
-    /// Executes a registration or a join in `cp`, and keeps the metadata if the owner or member
-    /// already has the entry. Before cluster version 4, and in `ap`, the request is malformed.
-    pub async fn execute_keeping_meta(&self, action: &Action) -> Result<Reply<Outcome>, Error> {
-        let mut call = Call::execute(self.mode, action);
-        let encode = call.request;
-        call.request = Box::new(move |options| {
-            let mut request = encode(options)?;
-            request.path.push_str("&keep_meta=true");
-            Ok(request)
-        });
-        self.call(call).await
+    /// Executes commands as a transaction in `cp`, and returns their outcomes. If a guard does not
+    /// hold, or a command is rejected, nothing is applied, and the error is [`Error::Rejected`].
+    pub async fn execute_if(
+        &self,
+        guards: &[Guard],
+        actions: &[Action],
+    ) -> Result<Reply<Vec<Outcome>>, Error> {
+        let Reply { value, revision, provenance } =
+            self.call(Call::guarded_batch(self.mode, guards, actions)).await?;
+        Ok(Reply { value: value.map_err(Error::rejected)?, revision, provenance })
     }
 
     /// Runs one query in this client's mode. If the server is unsure, briefly tries the other

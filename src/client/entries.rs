@@ -11,9 +11,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_api::{
-    Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member,
-    Meta, Name, Outcome, Owner, Page, Provenance, Query, QueryResult, RecordId, Rejection, Reply,
-    Revision, Token,
+    Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, Guard, HiddenOwner, LeaseId,
+    Member, Meta, Name, Outcome, Owner, Page, Provenance, Query, QueryResult, RecordId, Rejection,
+    Reply, Revision, Token,
 };
 
 use crate::client::Client;
@@ -221,6 +221,12 @@ impl RegisterRequest<'_> {
         granted(client.execute(&self.action()?).await?)
     }
 
+    /// Registers the name in `cp`, but only if all guards hold. Otherwise fails with
+    /// [`Rejection::GuardFailed`].
+    pub async fn send_if(self, guards: &[Guard]) -> Result<GrantedEntry, Error> {
+        grant_if(self.client, guards, self.action()?).await
+    }
+
     /// Returns the command, without sending it.
     pub fn action(self) -> Result<Action, Error> {
         let (name, owner) = self.key?;
@@ -255,6 +261,12 @@ impl JoinRequest<'_> {
     pub async fn send(self) -> Result<GrantedEntry, Error> {
         let client = self.client;
         granted(client.execute(&self.action()?).await?)
+    }
+
+    /// Joins the group in `cp`, but only if all guards hold. Otherwise fails with
+    /// [`Rejection::GuardFailed`].
+    pub async fn send_if(self, guards: &[Guard]) -> Result<GrantedEntry, Error> {
+        grant_if(self.client, guards, self.action()?).await
     }
 
     /// Returns the command, without sending it.
@@ -353,6 +365,15 @@ pub(crate) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
 /// Parses the two arguments that identify a registration or a membership.
 fn ident_pair<A, B>(first: impl IntoIdent<A>, second: impl IntoIdent<B>) -> Result<(A, B), Error> {
     Ok((ident(first)?, ident(second)?))
+}
+
+async fn grant_if(
+    client: &Client,
+    guards: &[Guard],
+    action: Action,
+) -> Result<GrantedEntry, Error> {
+    let Reply { mut value, revision, provenance } = client.execute_if(guards, &[action]).await?;
+    granted(Reply { value: value.remove(0), revision, provenance })
 }
 
 /// Narrows the reply to a registration or a join.

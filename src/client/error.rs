@@ -79,9 +79,12 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Rejected(rejection) => {
-                write!(f, "rejected: {}", rejection_code(rejection).row().title)
-            }
+            Error::Rejected(rejection) => match &**rejection {
+                Rejection::GuardFailed { name, .. } => {
+                    write!(f, "rejected: the guard on {name} does not hold")
+                }
+                _ => write!(f, "rejected: {}", rejection_code(rejection).row().title),
+            },
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
             Error::NoResponse(causes) if !self.is_transient() => write!(f, "rejected: {causes}"),

@@ -23,9 +23,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Consistency, CredentialName, Entry, FailureReason, Holder, KeepAliveReply, LeaseEpoch,
-    LeaseId, Meta, Mode, Name, Outcome, Owner, PAGE_BYTES_MAX, Position, Query, QueryResult,
-    Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
+    LeaseEpoch, LeaseId, Meta, Mode, Name, Outcome, Owner, PAGE_BYTES_MAX, Position, Query,
+    QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -266,6 +266,8 @@ pub struct CommandOptions {
     pub by: Option<CredentialName>,
     /// `cp`: the epoch that orders the command after its client's abandoned attempts (protocol C6).
     pub epoch: Option<LeaseEpoch>,
+    /// `cp`: the guards without which nothing is applied (protocol C22).
+    pub guards: Option<Vec<Guard>>,
     /// `cp`: whether an owner or member that already has the entry keeps its metadata.
     pub keeps_metadata: bool,
     /// `cp`: whether a registration joins the queue of a name that is taken.
@@ -282,6 +284,7 @@ impl CommandOptions {
             reserves: true,
             by: None,
             epoch: None,
+            guards: None,
             keeps_metadata: false,
             waits: false,
         }

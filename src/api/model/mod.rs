@@ -6,6 +6,7 @@
 //! - [`token`]: fencing tokens, revisions, positions
 //! - [`entry`]: registrations, memberships, conflict records
 //! - [`command`], [`outcome`]: writes and their results
+//! - [`guard`]: conditions of a write on other names
 //! - [`query`]: reads and their results
 //! - [`lease`]: leases as clients see them
 //! - [`epoch`]: the order of the attempts of writes under a lease
@@ -29,6 +30,7 @@ pub mod committed;
 pub mod entry;
 pub mod epoch;
 pub mod event;
+pub mod guard;
 pub mod ident;
 pub mod lease;
 pub mod message;

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::entry::Entry;
-use super::ident::{LeaseId, Owner};
+use super::ident::{LeaseId, Name, Owner};
 use super::token::Token;
 
 /// The outcome of a command that the registry has executed.
@@ -90,4 +90,8 @@ pub enum Rejection {
     /// The name is taken, and the registration has a place in its queue. Unlike after any other
     /// rejection, the name may be granted at any later time.
     Queued { current: Entry },
+    /// The write's [guard](crate::Guard) on this name does not hold.
+    GuardFailed { name: Name, current: Option<Entry> },
+    /// Another command of the same guarded batch was rejected. A client gets only that rejection.
+    Aborted,
 }

@@ -1,7 +1,7 @@
 //! The JSON bodies of batches, and their conversion to and from the model.
 //!
-//! A batch sends many commands in one request. It is not a transaction: each command has its own
-//! result, with the HTTP status that it would have had as a single request. For example:
+//! A batch sends many commands in one request. Unless it has guards, it is not a transaction: each
+//! command has its own result, with the HTTP status that it would have had as a single request:
 //!
 //! ```text
 //! {"commands": [{"register": {"name": "x", "owner": "alice"}},
@@ -23,11 +23,13 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::body::{EntryBody, ProblemBody};
 use super::command::{CommandBody, InvalidCommand};
 use super::error::DecodeError;
+use super::guard::GuardBody;
 use super::json::{NumberText, bytes};
 use super::read::{self, ReceivedProblem};
 use super::status::{FailureOutcome, outcome_status};
 use super::write::Problem;
 use crate::model::command::Action;
+use crate::model::guard::Guard;
 use crate::model::ident::Mode;
 use crate::model::outcome::{DeleteOutcome, Outcome};
 use crate::model::token::Revision;
@@ -45,6 +47,10 @@ pub struct BatchBody<'a> {
         schema(value_type = Vec<CommandBody<'a>>, min_items = 1, max_items = 1_000)
     )]
     pub commands: Vec<&'a RawValue>,
+    /// `cp`: with this field, even if it is empty, the batch is a transaction. If a guard does not
+    /// hold, or a command is rejected, nothing is applied, and the response is that one problem.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub guards: Option<Vec<GuardBody<'a>>>,
 }
 
 /// The results of a batch.
@@ -106,8 +112,14 @@ pub struct EndedResultBody {
 
 /// Serialises a batch. Returns `None` if it contains a lease command, which batches do not support.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
+    guarded_commands(actions, None)
+}
+
+/// Serialises a batch like [`commands`], with guards if it has any.
+pub fn guarded_commands(actions: &[Action], guards: Option<&[Guard]>) -> Option<Vec<u8>> {
     let commands = actions.iter().map(command).collect::<Option<Vec<_>>>()?;
-    let body = BatchBody { commands: commands.iter().map(AsRef::as_ref).collect() };
+    let guards = guards.map(|guards| guards.iter().map(GuardBody::from).collect());
+    let body = BatchBody { commands: commands.iter().map(AsRef::as_ref).collect(), guards };
     Some(bytes(128 * (1 + actions.len()), &body))
 }
 

@@ -266,6 +266,12 @@ pub struct ProblemBody<'a> {
     /// The epoch of the lease, if the write had a lower one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
+    /// The name whose guard does not hold. `current` is the entry of that name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard: Option<Cow<'a, str>>,
+    /// The index of the command whose rejection has stopped a guarded batch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<usize>,
     /// The node id of the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,

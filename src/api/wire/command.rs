@@ -10,15 +10,17 @@
 //!
 //! In either case, the same functions validate the strings and build the [`Action`]:
 //! [`ConditionFields::parse`], [`RegisterBody::action`] and [`JoinBody::action`]. The two `action`
-//! methods ignore `ttl_ms`: creating that lease is a separate command, and is up to the caller.
+//! methods ignore `ttl_ms` and `guards`, which concern the whole request, and are up to the caller.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::guard::GuardBody;
 use super::json::{is_false, raw};
 use crate::model::command::{Action, Condition};
+use crate::model::guard::GUARDS_MAX;
 use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name};
 use crate::model::token::{Revision, Token};
 
@@ -43,6 +45,18 @@ pub enum InvalidCommand {
          `ttl_ms`"
     )]
     TtlInBatch,
+    /// The guard on this name has no condition, or several.
+    #[error("the guard on {:?} needs exactly one of token, revision and absent: true", .0.as_str())]
+    Guard(Name),
+    /// A write has more than [`GUARDS_MAX`] guards.
+    #[error("a write may have at most {GUARDS_MAX} guards")]
+    TooManyGuards,
+    /// A write in `ap` has guards.
+    #[error(
+        "guards are only valid in cp, because an ap server cannot know whether another one has \
+         changed the name: keep both the guarded name and the data in cp"
+    )]
+    GuardInAp,
 }
 
 /// The reason why the condition of a registration is invalid.
@@ -143,6 +157,9 @@ pub struct RegisterBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
     pub ttl_ms: Option<u64>,
+    /// `cp`: the write is applied only if all of these hold.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub guards: Option<Vec<GuardBody<'a>>>,
 }
 
 /// The optional body of a request to join a group.
@@ -162,6 +179,9 @@ pub struct JoinBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
     pub ttl_ms: Option<u64>,
+    /// `cp`: the write is applied only if all of these hold.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub guards: Option<Vec<GuardBody<'a>>>,
 }
 
 impl RegisterBody<'_> {
@@ -310,7 +330,8 @@ impl<'a> CommandBody<'a> {
                 token: parse_token(mode, token.as_deref())?,
             }),
             Self::Join(JoinCommand { group, member, meta, lease }) => {
-                JoinBody { meta, lease, ttl_ms: None }.action(group.parse()?, member.parse()?)
+                let body = JoinBody { meta, lease, ..JoinBody::default() };
+                body.action(group.parse()?, member.parse()?)
             }
             Self::Leave(LeaveCommand { group, member, token }) => Ok(Action::Leave {
                 group: group.parse()?,
@@ -375,7 +396,8 @@ impl RegisterCommand<'_> {
         };
         let condition = condition_fields.parse(mode)?;
 
-        RegisterBody { owner, meta, lease, ttl_ms: None }.action(name.parse()?, condition)
+        let body = RegisterBody { owner, meta, lease, ttl_ms: None, guards: None };
+        body.action(name.parse()?, condition)
     }
 
     /// Sets the field that expresses a condition. This is the inverse of

@@ -14,6 +14,7 @@
 //!
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`credential`], [`faults`], [`usage`]: their JSON bodies
+//! - [`guard`]: the guards of a write
 //! - [`changed`]: the change check
 //! - [`lookup`]: the lookup of several names
 //! - [`deletion`]: deletion by prefix
@@ -42,6 +43,7 @@ pub mod discovery;
 pub mod error;
 pub mod event;
 pub mod faults;
+pub mod guard;
 pub mod header;
 pub mod host;
 pub mod json;

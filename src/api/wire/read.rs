@@ -40,6 +40,8 @@ pub struct ReceivedProblem<'a> {
     current: Option<EntryBody<'a>>,
     /// The lease's epoch, if the write had a lower one.
     pub epoch: Option<u64>,
+    /// The name whose guard does not hold.
+    guard: Option<String>,
 }
 
 impl<'a> ReceivedProblem<'a> {
@@ -56,6 +58,7 @@ impl<'a> ReceivedProblem<'a> {
             applied: body.applied.map(|revision| revision.revision(mode)).transpose()?,
             current: body.current,
             epoch: body.epoch,
+            guard: body.guard.map(Into::into),
         })
     }
 }
@@ -69,7 +72,7 @@ pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeErr
 /// cause, such as a timeout or a missing permission.
 pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
     let current = problem.current.as_ref().map(|body| body.entry(mode)).transpose()?;
-    code_rejection(problem.code, current, problem.epoch)
+    code_rejection(problem.code, current, problem.epoch, problem.guard.as_deref())
 }
 
 /// Parses the outcome of a command from a response with a status below 300.

@@ -43,6 +43,8 @@ pub enum Code {
     RevisionStale,
     /// The name is registered, and the request had `If-None-Match: *`.
     NameExists,
+    /// A guard of the write does not hold.
+    GuardFailed,
     /// The member is bound to a live lease, and the request tried to join it again without one.
     MemberLeased,
     /// No lease with that id is known. In `ap`, it may not have been replicated yet.
@@ -226,6 +228,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             "The entry has changed since that revision.",
         ),
         row(NameExists, "name_exists", Rejection, 412, None, "The name is already registered."),
+        row(GuardFailed, "guard_failed", Rejection, 412, None, "A guard does not hold."),
         row(
             MemberLeased,
             "member_leased",
@@ -547,20 +550,25 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::LeaseForeign => Code::LeaseForeign,
         Rejection::EpochStale { .. } => Code::EpochStale,
         Rejection::Queued { .. } => Code::Queued,
+        Rejection::GuardFailed { .. } | Rejection::Aborted => Code::GuardFailed,
     }
 }
 
 /// Returns the rejection that an error code stands for, or `None` for other codes. This is the
-/// inverse of [`rejection_code`]. `current` and `epoch` are from the response. Fails if the
+/// inverse of [`rejection_code`]. The other arguments are from the response. Fails if the
 /// rejection needs one of them and the response lacks it.
 pub(super) fn code_rejection(
     code: Code,
     current: Option<Entry>,
     epoch: Option<u64>,
+    guard: Option<&str>,
 ) -> Result<Option<Rejection>, DecodeError> {
     let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
         Code::Queued => Rejection::Queued { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::GuardFailed => {
+            Rejection::GuardFailed { name: guard.unwrap_or_default().parse()?, current }
+        }
         Code::NotFound => Rejection::NotFound,
         Code::TokenStale => Rejection::TokenStale { current },
         Code::RevisionStale => Rejection::RevisionStale { current },

@@ -19,7 +19,7 @@ use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
 use super::status::{Code, FailureOutcome, rejection_code};
 use crate::model::entry::Entry;
-use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner};
+use crate::model::ident::{Group, LeaseId, Meta, Mode, Name, NodeId, Owner};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
 use crate::model::query::GroupCount;
 use crate::model::token::Revision;
@@ -72,15 +72,15 @@ pub fn groups(groups: &[GroupCount], next: Option<&str>, revision: &Revision) ->
 /// Writes the request to register a name.
 pub fn register(owner: &Owner, meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     let lease = lease.map(|id| id.as_str().into());
-    let body =
-        RegisterBody { owner: owner.as_str().into(), meta: Some(raw(meta)), lease, ttl_ms: None };
+    let owner = owner.as_str().into();
+    let body = RegisterBody { owner, meta: Some(raw(meta)), lease, ttl_ms: None, guards: None };
     bytes(64 + meta.size(), &body)
 }
 
 /// Writes the request to join a group.
 pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
-    let body =
-        JoinBody { meta: Some(raw(meta)), lease: lease.map(|id| id.as_str().into()), ttl_ms: None };
+    let lease = lease.map(|id| id.as_str().into());
+    let body = JoinBody { meta: Some(raw(meta)), lease, ..JoinBody::default() };
     bytes(64 + meta.size(), &body)
 }
 
@@ -101,6 +101,10 @@ pub struct Problem<'a> {
     pub current: Option<&'a Entry>,
     /// The epoch of the lease, if the write had a lower one.
     pub epoch: Option<u64>,
+    /// The name whose guard does not hold.
+    pub guard: Option<&'a Name>,
+    /// The index of the command whose rejection has stopped a guarded batch.
+    pub command: Option<usize>,
     /// The leader, if the client should ask it instead.
     pub leader: Option<NodeId>,
     /// The leader's client address, if known.
@@ -123,6 +127,8 @@ impl<'a> Problem<'a> {
             retryable: false,
             current: None,
             epoch: None,
+            guard: None,
+            command: None,
             leader: None,
             leader_http: None,
             applied: None,
@@ -138,10 +144,11 @@ impl<'a> Problem<'a> {
             | Rejection::Queued { current }
             | Rejection::NameExists { current }
             | Rejection::MemberLeased { current } => Some(current),
-            Rejection::TokenStale { current } | Rejection::RevisionStale { current } => {
-                current.as_ref()
-            }
+            Rejection::TokenStale { current }
+            | Rejection::RevisionStale { current }
+            | Rejection::GuardFailed { current, .. } => current.as_ref(),
             Rejection::NotFound
+            | Rejection::Aborted
             | Rejection::LeaseUnknown
             | Rejection::LeaseExpired
             | Rejection::LeaseTaken
@@ -152,8 +159,16 @@ impl<'a> Problem<'a> {
             Rejection::EpochStale { epoch } => Some(*epoch),
             _ => None,
         };
+        let guard = match rejection {
+            Rejection::GuardFailed { name, .. } => Some(name),
+            _ => None,
+        };
 
         let detail = match rejection {
+            Rejection::GuardFailed { .. } => Some(
+                "nothing was applied, because the name in `guard` has changed; if you held that \
+                 name, you have lost it, so stop working under it",
+            ),
             Rejection::MemberLeased { .. } => Some(
                 "let the process that holds the member change it, or pass the member's lease; to \
                  remove the member, stop that process, or send DELETE",
@@ -173,7 +188,7 @@ impl<'a> Problem<'a> {
         let outcome = if code == Code::Queued { Some(FailureOutcome::Unknown) } else { outcome };
         let is_idempotent = false;
         let retryable = code.retryable(FailureOutcome::NotApplied, is_idempotent);
-        Self { current, epoch, detail, retryable, ..Self::of(code, outcome) }
+        Self { current, epoch, guard, detail, retryable, ..Self::of(code, outcome) }
     }
 
     /// Marks an unknown lease as retryable in `ap`, where a lease that was created at another
@@ -200,6 +215,8 @@ impl<'a> From<&Problem<'a>> for ProblemBody<'a> {
             retryable: problem.retryable,
             current: problem.current.map(Into::into),
             epoch: problem.epoch,
+            guard: problem.guard.map(|name| name.as_str().into()),
+            command: problem.command,
             leader: problem.leader,
             leader_http: problem.leader_http.map(Into::into),
             applied: problem.applied.map(Into::into),

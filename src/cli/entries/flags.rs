@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{
-    Condition, ConditionFields, Consistency, LeaseId, Mode, PAGE_LIMIT_MAX, Page, Query,
-    QueryResult, Reply,
+    Condition, ConditionFields, Consistency, Guard, GuardBody, LeaseId, Mode, Name, PAGE_LIMIT_MAX,
+    Page, Query, QueryResult, Reply,
 };
 use quorate_client::{CallOptions, Client, Error};
 use quorate_server::number;
@@ -58,6 +58,50 @@ impl ConditionArgs {
             if_none_match: if self.if_absent { Some("*") } else { None },
         };
         Ok(fields.parse(mode)?)
+    }
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GuardArgs {
+    /// cp only: write only while this name has this fencing token. The guards may be repeated and
+    /// combined
+    #[arg(long = "guard", value_name = "NAME=TOKEN", value_parser = split_guard)]
+    tokens: Vec<(String, String)>,
+    /// cp only: write only if this name has not changed since this revision
+    #[arg(long = "guard-revision", value_name = "NAME=REVISION", value_parser = split_guard)]
+    revisions: Vec<(String, String)>,
+    /// cp only: write only while this name is free
+    #[arg(long = "guard-absent", value_name = "NAME")]
+    absent: Vec<Name>,
+}
+
+/// Splits a guard at its last equals sign, because a name may contain one too.
+fn split_guard(text: &str) -> Result<(String, String), &'static str> {
+    match text.rsplit_once('=') {
+        Some((name, number)) if !number.is_empty() => Ok((name.to_owned(), number.to_owned())),
+        _ => Err("expected a name, an equals sign and a number, such as scheduler=7"),
+    }
+}
+
+impl GuardArgs {
+    /// Returns the guards, or `None` if there are none.
+    pub fn parse(&self, mode: Mode) -> Result<Option<Vec<Guard>>, UsageError> {
+        let about = |name: &str| GuardBody { name: name.to_owned().into(), ..GuardBody::default() };
+        let mut bodies = Vec::new();
+        for (name, token) in &self.tokens {
+            bodies.push(GuardBody { token: Some(token.into()), ..about(name) });
+        }
+        for (name, revision) in &self.revisions {
+            bodies.push(GuardBody { revision: Some(revision.into()), ..about(name) });
+        }
+        for name in &self.absent {
+            bodies.push(GuardBody { absent: true, ..about(name.as_str()) });
+        }
+
+        if bodies.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(GuardBody::parse_all(mode, &bodies)?))
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Instant;
 use quorate_api::{
     Action, Code, Condition, Entry, Mode, Outcome, Owner, Query, QueryResult, Rejection, Reply,
 };
-use quorate_client::{Cause, Client, Error};
+use quorate_client::{Call, Cause, Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
 pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
@@ -89,7 +89,7 @@ async fn write(
 
         // No condition protects the metadata, so the server has to keep it, if it can.
         if !attempt.is_tightened && client.mode() == Mode::Cp {
-            match timed().execute_keeping_meta(action).await {
+            match timed().call(Call::execute(Mode::Cp, action).keeping_meta()).await {
                 Err(error @ Error::NotApplied(_)) if is_malformed(&error) => {}
                 result => return result,
             }

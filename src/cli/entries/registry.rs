@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_api::{
-    Action, Consistency, DeletePrefixBody, Group, Member, Meta, Mode, Name, NodeId, Owner,
-    PrefixTarget, Query, Token,
+    Action, Consistency, DeletePrefixBody, Group, Guard, Member, Meta, Mode, Name, NodeId, Outcome,
+    Owner, PrefixTarget, Query, Reply, Token,
 };
-use quorate_client::{CallOptions, Client};
+use quorate_client::{Call, CallOptions, Client, Error};
 
 use super::delete_prefix::{self, PrefixArgs};
 use super::flags::{
-    AcksArg, ConditionArgs, ConsistencyArgs, HiddenArg, PageArgs, PrefixPageArgs, UntilArgs,
-    run_query,
+    AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, PageArgs, PrefixPageArgs,
+    UntilArgs, run_query,
 };
 use super::hold::{hold_membership, hold_name, reporting_client};
 use super::keep_meta;
@@ -41,6 +41,8 @@ pub(crate) enum RegistryCommand {
         until: UntilArgs,
         #[command(flatten)]
         condition: ConditionArgs,
+        #[command(flatten)]
+        guards: GuardArgs,
         #[command(flatten)]
         acks: AcksArg,
         #[command(flatten)]
@@ -72,6 +74,8 @@ pub(crate) enum RegistryCommand {
         #[arg(long)]
         token: Option<String>,
         #[command(flatten)]
+        guards: GuardArgs,
+        #[command(flatten)]
         acks: AcksArg,
         #[command(flatten)]
         connect: Connect,
@@ -101,6 +105,8 @@ pub(crate) enum RegistryCommand {
         #[command(flatten)]
         until: UntilArgs,
         #[command(flatten)]
+        guards: GuardArgs,
+        #[command(flatten)]
         acks: AcksArg,
         #[command(flatten)]
         connect: Connect,
@@ -118,6 +124,8 @@ pub(crate) enum RegistryCommand {
         /// Delete only the membership with this fencing token, never a later one
         #[arg(long)]
         token: Option<String>,
+        #[command(flatten)]
+        guards: GuardArgs,
         #[command(flatten)]
         acks: AcksArg,
         #[command(flatten)]
@@ -199,6 +207,12 @@ enum Operation {
     Write(Action),
     /// A `register` or `join` without `--meta`, which preserves the entry's current metadata.
     WriteKeepingMeta(Action),
+    /// Either kind of write, with guards.
+    WriteGuarded {
+        action: Action,
+        guards: Vec<Guard>,
+        keeps_meta: bool,
+    },
     Query(Query),
     DeletePrefix(DeletePrefixBody),
     /// A `register --ttl`, which holds the name until this process exits.
@@ -247,13 +261,18 @@ fn prepare_holder(
 
 /// Checks a command for the client's mode. Sends no request.
 fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, UsageError> {
-    let operation = parse_operation(client.mode(), command.clone())?;
+    let mut operation = parse_operation(client.mode(), command.clone())?;
 
     let options = match command {
-        RegistryCommand::Register { acks, .. }
-        | RegistryCommand::Unregister { acks, .. }
-        | RegistryCommand::Join { acks, .. }
-        | RegistryCommand::Leave { acks, .. } => acks.write_options(client)?,
+        RegistryCommand::Register { acks, guards, .. }
+        | RegistryCommand::Unregister { acks, guards, .. }
+        | RegistryCommand::Join { acks, guards, .. }
+        | RegistryCommand::Leave { acks, guards, .. } => {
+            if let Some(guards) = guards.parse(client.mode())? {
+                operation = add_guards(operation, guards)?;
+            }
+            acks.write_options(client)?
+        }
 
         RegistryCommand::Whereis { consistency, hidden, .. }
         | RegistryCommand::Names { consistency, hidden, .. }
@@ -266,6 +285,16 @@ fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, Us
     };
 
     Ok(ParsedCommand { operation, options })
+}
+
+fn add_guards(operation: Operation, guards: Vec<Guard>) -> Result<Operation, UsageError> {
+    let keeps_meta = matches!(operation, Operation::WriteKeepingMeta(_));
+    match operation {
+        Operation::Write(action) | Operation::WriteKeepingMeta(action) => {
+            Ok(Operation::WriteGuarded { action, guards, keeps_meta })
+        }
+        _ => Err("a guard protects one write: leave out --ttl or --prefix".into()),
+    }
 }
 
 fn parse_operation(mode: Mode, command: RegistryCommand) -> Result<Operation, UsageError> {
@@ -340,6 +369,12 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
             Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
         },
+        Operation::WriteGuarded { action, guards, keeps_meta } => {
+            match write_guarded(client, &action, &guards, keeps_meta).await {
+                Ok(reply) => print_outcome(&action, &reply, format),
+                Err(error) => connect::report(&error),
+            }
+        }
         Operation::Query(query) => match run_query(client, query.clone()).await {
             Ok(reply) => print_query_result(&query, &reply, format),
             Err(error) => connect::report_with(&error, suggest_weaker_read(client)),
@@ -352,6 +387,19 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
             hold_membership(client, group, member, meta, ttl, format).await
         }
     }
+}
+
+async fn write_guarded(
+    client: &Client,
+    action: &Action,
+    guards: &[Guard],
+    keeps_meta: bool,
+) -> Result<Reply<Outcome>, Error> {
+    let call = Call::guarded_batch(client.mode(), guards, std::slice::from_ref(action));
+    let call = if keeps_meta { call.keeping_meta() } else { call };
+    let Reply { value, revision, provenance } = client.call(call).await?;
+    let value = value.map_or_else(Outcome::Rejected, |mut outcomes| outcomes.remove(0));
+    Ok(Reply { value, revision, provenance })
 }
 
 /// Returns the advice for a query that has failed because too few servers can be reached.

@@ -9,25 +9,29 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_api::batch::{read_command, results};
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Mode, Outcome, Reply};
-use quorate_client::{Call, Client};
+use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Guard, GuardBody, Mode, Outcome, Reply};
+use quorate_client::{Call, Client, Error};
 use quorate_input::Text;
 use serde_json::value::RawValue;
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::entries::flags::AcksArg;
-use crate::cli::output::{Format, print_json, print_outcome_text, print_provenance};
+use crate::cli::entries::flags::{AcksArg, GuardArgs};
+use crate::cli::output::{
+    Format, print_json, print_outcome_text, print_provenance, print_rejection,
+};
 
 #[derive(Args, Debug)]
 #[command(after_help = "The commands are JSON, as in the HTTP API, for example \
     {\"commands\":[{\"register\":{\"name\":\"billing\",\"owner\":\"worker-1\"}},\
     {\"leave\":{\"group\":\"cameras\",\"member\":\"cam-17\"}}]}. \
-    Exit code 1: at least one command was rejected.")]
+    Exit code 1: at least one command was rejected. With guards, none is applied then.")]
 pub(crate) struct BatchArgs {
     /// The file with the commands; - is standard input
     #[arg(default_value = "-")]
     file: PathBuf,
+    #[command(flatten)]
+    guards: GuardArgs,
     #[command(flatten)]
     acks: AcksArg,
     #[command(flatten)]
@@ -35,36 +39,45 @@ pub(crate) struct BatchArgs {
 }
 
 pub(crate) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
-    let commands = match read_commands(&args.file) {
-        Ok(commands) => commands,
+    let text = match read_input(&args.file) {
+        Ok(text) => text,
+        Err(error) => return Ok(error.report()),
+    };
+    let batch = match split_batch(&text) {
+        Ok(batch) => batch,
         Err(error) => return Ok(error.report()),
     };
 
-    args.connect.run(
-        Intent::Write,
-        |client| Ok((args.acks.write_options(client)?, parse_commands(client.mode(), &commands)?)),
-        async |client, (options, actions)| {
-            execute(&client.with_options(options), &actions, args.connect.format()).await
-        },
-    )
+    let parse = |client: &Client| {
+        let mut guards = args.guards.parse(client.mode())?;
+        if let Some(bodies) = &batch.guards {
+            guards.get_or_insert_default().extend(GuardBody::parse_all(client.mode(), bodies)?);
+        }
+        let actions = parse_commands(client.mode(), &batch.commands)?;
+        Ok((args.acks.write_options(client)?, actions, guards))
+    };
+    args.connect.run(Intent::Write, parse, async |client, (options, actions, guards)| {
+        let client = client.with_options(options);
+        execute(&client, &actions, guards.as_deref(), args.connect.format()).await
+    })
 }
 
-/// Reads the input, and returns the JSON of each command.
-fn read_commands(file: &Path) -> Result<Vec<Box<RawValue>>, UsageError> {
-    let text = read_input(file)?;
-
+/// Splits the input into the JSON of each command, and the guards.
+fn split_batch(text: &str) -> Result<BatchBody<'_>, UsageError> {
     // A bare array of commands is accepted too.
-    let commands = match text.trim_start().chars().next() {
-        Some('[') => serde_json::from_str::<Vec<&RawValue>>(&text),
-        _ => serde_json::from_str::<BatchBody>(&text).map(|body| body.commands),
+    let batch = match text.trim_start().chars().next() {
+        Some('[') => {
+            serde_json::from_str(text).map(|commands| BatchBody { commands, guards: None })
+        }
+        _ => serde_json::from_str::<BatchBody>(text),
     };
-    let commands =
-        commands.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
+    let batch =
+        batch.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
 
-    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
+    if batch.commands.is_empty() || batch.commands.len() > BATCH_LEN_MAX {
         return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
     }
-    Ok(commands.into_iter().map(RawValue::to_owned).collect())
+    Ok(batch)
 }
 
 fn read_input(file: &Path) -> Result<String, UsageError> {
@@ -76,7 +89,7 @@ fn read_input(file: &Path) -> Result<String, UsageError> {
     connect::read(file)
 }
 
-fn parse_commands(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>, UsageError> {
+fn parse_commands(mode: Mode, commands: &[&RawValue]) -> Result<Vec<Action>, UsageError> {
     let mut actions = Vec::new();
     for (index, command) in commands.iter().enumerate() {
         match read_command(mode, command) {
@@ -87,9 +100,21 @@ fn parse_commands(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>,
     Ok(actions)
 }
 
-async fn execute(client: &Client, actions: &[Action], format: Format) -> Exit {
-    match client.call(Call::batch(client.mode(), actions)).await {
+async fn execute(
+    client: &Client,
+    actions: &[Action],
+    guards: Option<&[Guard]>,
+    format: Format,
+) -> Exit {
+    let result = match guards {
+        Some(guards) => client.execute_if(guards, actions).await,
+        None => client.call(Call::batch(client.mode(), actions)).await,
+    };
+    match result {
         Ok(reply) => print_outcomes(actions, &reply, format),
+        Err(Error::Rejected(rejection)) => {
+            print_rejection(&rejection, "an entry of the batch", format)
+        }
         Err(error) => connect::report(&error),
     }
 }

@@ -10,7 +10,9 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_api::{Action, DeleteOutcome, Filter, Meta, Mode, Name, Owner, Rejection, Token};
+use quorate_api::{
+    Action, DeleteOutcome, Filter, Guard, Holder, Meta, Mode, Name, Owner, Rejection, Token,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
@@ -326,6 +328,18 @@ impl HeldEntry {
     /// new token, which cannot be used for fencing.
     pub fn token(&self) -> Token {
         self.bound.state.borrow().token
+    }
+
+    /// Returns the guard that lets a write in `cp` succeed only while this name is held.
+    ///
+    /// # Panics
+    ///
+    /// Panics if this entry is a membership, because a guard is about a name.
+    pub fn guard(&self) -> Guard {
+        match &self.granted().entry.holder {
+            Holder::Owner(name, _) => Guard::Token(name.clone(), self.token()),
+            Holder::Member(group, _) => panic!("a member of {group} cannot guard a write"),
+        }
     }
 
     /// Returns the original grant, which does not change if the name is registered again.

@@ -17,9 +17,9 @@ use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
-    DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId, MemberBody,
-    MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions, Query, QueryResult,
-    ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
+    DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
+    MemberBody, MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions, Query,
+    QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
     SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease,
     message, write,
 };
@@ -171,6 +171,21 @@ impl<'a, T, E> Call<'a, T, E> {
     pub fn at_most_once(self) -> Self {
         Self { resend: Resend::IfNotApplied, ..self }
     }
+
+    /// Makes the registrations and joins of a write in `cp` keep the metadata, if their owner or
+    /// member already has the entry. Before cluster version 4, and in `ap`, that is malformed.
+    pub fn keeping_meta(self) -> Self
+    where
+        E: 'a,
+    {
+        let encode = self.request;
+        let request = Box::new(move |options: &CallOptions| {
+            let mut request = encode(options)?;
+            request.path.push_str("&keep_meta=true");
+            Ok(request)
+        });
+        Self { request, batchable: None, ..self }
+    }
 }
 
 /// Requests to a registry. A rejection by the registry is a result, not an error.
@@ -217,22 +232,29 @@ impl<'a> Call<'a, (), ()> {
     /// not allowed. A rejected command does not stop the others. `cp` applies either the whole
     /// batch or none of it.
     pub fn batch(mode: Mode, actions: &'a [Action]) -> Call<'a, Reply<Vec<Outcome>>, CommandError> {
-        let request = move |options: &CallOptions| {
-            let Some(body) = batch::commands(actions) else {
-                let reason = "a batch cannot contain lease commands".to_owned();
-                return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(reason))));
-            };
-            let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
-            request::push_acks(&mut prepared.path, mode, options);
-            Ok(prepared)
-        };
-
+        let request = move |options: &CallOptions| batch_request(mode, actions, None, options);
         let read = move |response: &Response| {
             parse_bulk_write(mode, response, |body| batch::read_results(mode, actions, body))
         };
 
         let is_idempotent = actions.iter().all(Action::retry_is_safe);
         Call::new(Resend::if_idempotent(is_idempotent), request, read)
+    }
+
+    /// Executes up to 1,000 commands as a transaction in `cp`: if a guard does not hold, or a
+    /// command is rejected, nothing is applied. It is never retried once it may have been applied.
+    pub fn guarded_batch(
+        mode: Mode,
+        guards: &'a [Guard],
+        actions: &'a [Action],
+    ) -> Call<'a, Reply<Result<Vec<Outcome>, Rejection>>, CommandError> {
+        Call::new(
+            Resend::IfNotApplied,
+            move |options| batch_request(mode, actions, Some(guards), options),
+            move |response| {
+                response::parse_write(mode, response, |it| batch::read_results(mode, actions, it))
+            },
+        )
     }
 
     /// Deletes or counts one page of the entries under a prefix.
@@ -545,6 +567,21 @@ impl<'a> Call<'a, (), ()> {
         let path = format!("/v1/credentials/{}{token}?", quote(name.as_str()));
         change_credentials(Method::DELETE, path, NO_BODY)
     }
+}
+
+fn batch_request(
+    mode: Mode,
+    actions: &[Action],
+    guards: Option<&[Guard]>,
+    options: &CallOptions,
+) -> Result<PreparedRequest, CommandError> {
+    let Some(body) = batch::guarded_commands(actions, guards) else {
+        let reason = "a batch cannot contain lease commands".to_owned();
+        return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(reason))));
+    };
+    let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
+    request::push_acks(&mut prepared.path, mode, options);
+    Ok(prepared)
 }
 
 fn change_credentials<'a>(

@@ -13,17 +13,20 @@
 use axum::body::Bytes;
 use quorate_api::{
     Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody,
-    FailureOutcome, IDENT_LEN_MAX, META_LEN_MAX, Outcome, PAGE_BYTES_MAX, Rejection, batch,
+    FailureOutcome, Guard, IDENT_LEN_MAX, META_LEN_MAX, Outcome, PAGE_BYTES_MAX, Problem,
+    Rejection, batch,
 };
 
 use super::endpoint::take_or_reject;
-use super::params::WRITE_OPTIONS;
+use super::names::CONDITION_REJECTIONS;
+use super::params::{KEEP_META, WRITE_OPTIONS};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
-use super::response::{Retry, json, ok_json};
-use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
+use super::response::{Retry, json, ok_json, problem_response};
+use super::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::{Resource, SMALL_COMMAND_BYTES};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
+use crate::service::Preconditions;
 
 pub fn routes() -> Vec<Route> {
     vec![apply_route(), delete_prefix_route()]
@@ -37,15 +40,21 @@ fn apply_route() -> Route {
             "Applies up to 1,000 commands in order, and returns the result of each.",
         )
         .description(
-            "A rejected command does not stop the others. If any command is malformed, the whole \
-             batch is rejected and nothing is applied. In `cp` a batch is one log entry, so it is \
-             applied atomically. Lease commands are not allowed in a batch.",
+            "Without `guards`, a rejected command does not stop the others. If any command is \
+             malformed, the whole batch is rejected and nothing is applied. In `cp` a batch is one \
+             log entry, so it is applied atomically. Lease commands are not allowed in a batch.",
         )
+        .params(&[KEEP_META])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .body::<BatchBody>()
         .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
-        .command_problems(&[REGISTRY_FAILURES, &[Code::Full]])
+        .command_problems(&[
+            REGISTRY_FAILURES,
+            CONDITION_REJECTIONS,
+            ENTRY_REJECTIONS,
+            &[Code::MemberLeased, Code::Full],
+        ])
 }
 
 async fn apply(request: HttpRequest) -> HandlerResult {
@@ -55,13 +64,15 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     if body.len() > SMALL_COMMAND_BYTES {
         request.begin_bulk_command(options.deadline).await?;
     }
-    let actions = read_actions(&request, body)?;
-    let epoch = request.read_epoch(&actions)?;
-    request.check_version(epoch.as_ref(), options).await?;
-    let retry = Retry::for_actions(&actions, epoch.as_ref());
+    let (actions, guards) = read_batch(&request, body)?;
+    let is_guarded = guards.is_some();
+    let preconditions = Preconditions { epoch: request.read_epoch(&actions)?, guards };
+    request.check_version(&preconditions, options).await?;
+    let retry = Retry::for_actions(&actions, &preconditions);
 
+    let caller = request.caller();
     let mut result =
-        request.service().batch(request.caller(), request.mode, actions, epoch, options).await?;
+        request.service().batch(caller, request.mode, actions, preconditions, options).await?;
 
     // A command that finds its name taken returns the existing entry with its metadata. Without a
     // limit, a short batch could cause a huge response.
@@ -70,17 +81,32 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
 
     Ok(request.command_response_with(result, retry, |outcomes, revision| match outcomes.first() {
-        // The epoch belongs to the whole batch, of which nothing was applied.
-        Some(Outcome::Rejected(rejection @ Rejection::EpochStale { .. })) => {
-            request.rejection_response(rejection, Some(FailureOutcome::NotApplied))
-        }
+        // The epoch and the guards belong to the whole batch, of which nothing was applied.
+        Some(Outcome::Rejected(
+            rejection @ (Rejection::EpochStale { .. } | Rejection::GuardFailed { .. }),
+        )) => request.rejection_response(rejection, Some(FailureOutcome::NotApplied)),
+        Some(Outcome::Rejected(_)) if is_guarded => problem_response(&first_rejection(outcomes)),
         _ => json(200, batch::results(outcomes, revision)),
     }))
 }
 
-/// Parses and checks the commands of a batch, and reserves the memory for its response.
-fn read_actions(request: &HttpRequest, body: Bytes) -> Result<Vec<Action>, RequestError> {
-    let BatchBody { commands } = parse_json(&body)?;
+/// Returns the problem of the command whose rejection has stopped a guarded batch.
+fn first_rejection(outcomes: &[Outcome]) -> Problem<'_> {
+    let command = outcomes.iter().position(|it| *it != Outcome::Rejected(Rejection::Aborted));
+    let rejection = match command.map(|index| &outcomes[index]) {
+        Some(Outcome::Rejected(rejection)) => rejection,
+        _ => &Rejection::Aborted,
+    };
+    Problem { command, ..Problem::rejected(rejection, Some(FailureOutcome::NotApplied)) }
+}
+
+/// Parses and checks the commands and guards of a batch, and reserves the memory for its response.
+fn read_batch(
+    request: &HttpRequest,
+    body: Bytes,
+) -> Result<(Vec<Action>, Option<Vec<Guard>>), RequestError> {
+    let BatchBody { commands, guards } = parse_json(&body)?;
+    let guards = request.read_guards(guards.as_deref())?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
         return Err(RequestError::malformed(format!(
             "commands must contain 1 to {BATCH_LEN_MAX} items"
@@ -104,7 +130,7 @@ fn read_actions(request: &HttpRequest, body: Bytes) -> Result<Vec<Action>, Reque
     // The response may be as long as the request, plus the metadata in its rejections.
     let rejected_meta_len = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
     take_or_reject(request.permit(), Resource::ResponseBytes, body.len() + rejected_meta_len)?;
-    Ok(actions)
+    Ok((actions, guards))
 }
 
 fn delete_prefix_route() -> Route {

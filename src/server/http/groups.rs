@@ -135,7 +135,10 @@ fn join_route() -> Route {
         .optional_body::<JoinBody>()
         .entry_response(201, MEMBERSHIP, "A new membership.")
         .entry_response(200, MEMBERSHIP, "The member had already joined.")
-        .command_problems(&[REGISTRY_FAILURES, &[Code::MemberLeased, Code::Full]])
+        .command_problems(&[
+            REGISTRY_FAILURES,
+            &[Code::MemberLeased, Code::GuardFailed, Code::Full],
+        ])
 }
 
 async fn join(request: HttpRequest) -> HandlerResult {
@@ -145,7 +148,8 @@ async fn join(request: HttpRequest) -> HandlerResult {
 
     let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
-    request.put_entry(join.action(group, member)?, ttl_ms, options).await
+    let guards = request.read_guards(join.guards.as_deref())?;
+    request.put_entry(join.action(group, member)?, ttl_ms, guards, options).await
 }
 
 fn leave_route() -> Route {

@@ -115,7 +115,11 @@ async fn create(request: HttpRequest) -> HandlerResult {
 
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
     let retry = Retry::for_actions(slice::from_ref(&action), None);
-    match request.service().execute(request.caller(), request.mode, action, None, options).await? {
+    match request
+        .service()
+        .execute(request.caller(), request.mode, action, Default::default(), options)
+        .await?
+    {
         // The lease already exists. The response has to state its remaining time, which only a
         // keep-alive reports.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {

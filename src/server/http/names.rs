@@ -54,8 +54,8 @@ const ONE_NAME: Param =
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
 
 /// The rejections of a registration whose condition does not hold.
-const CONDITION_REJECTIONS: &[Code] =
-    &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
+pub const CONDITION_REJECTIONS: &[Code] =
+    &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists, Code::GuardFailed];
 
 pub fn routes() -> Vec<Route> {
     vec![list_route(), whereis_route(), register_route(), unregister_route(), changed_route()]
@@ -116,11 +116,16 @@ async fn register(request: HttpRequest) -> HandlerResult {
 
     let registration = parse_json::<RegisterBody>(&body)?;
     let ttl_ms = registration.ttl_ms;
+    let guards = request.read_guards(registration.guards.as_deref())?;
     let action = registration.action(name, condition)?;
     match request.read_wait()? {
+        Some(_) if guards.is_some() => Err(RequestError::malformed(
+            "guards are checked once, and a waiter gets its name later: leave out either guards or \
+             Quorate-Wait",
+        )),
         // Boxed, so that the future of an ordinary write does not grow.
         Some(wait) => Box::pin(request.register_in_turn(action, ttl_ms, wait, options)).await,
-        None => request.put_entry(action, ttl_ms, options).await,
+        None => request.put_entry(action, ttl_ms, guards, options).await,
     }
 }
 

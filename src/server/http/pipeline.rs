@@ -17,7 +17,7 @@ use std::slice;
 
 use axum::body::Bytes;
 use quorate_api::path::unquote;
-use quorate_api::{Action, Consistency, LeaseEpoch, Mode, Query, Revision};
+use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Mode, Query, Revision};
 
 use super::bulk::page_if_long;
 use super::leases::check_ttl;
@@ -28,7 +28,7 @@ use super::response::Retry;
 use super::route::HandlerResult;
 use crate::limits::WindowKind;
 use crate::registry::QueryOptions;
-use crate::service::WriteOptions;
+use crate::service::{NewEntry, Preconditions, WriteOptions};
 
 /// The bytes of a command in the log, beyond those that its client has sent.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
@@ -98,26 +98,52 @@ impl HttpRequest {
     }
 
     /// Executes a command, and returns the response.
-    pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
+    pub fn execute(
+        &self,
+        action: Action,
+        options: WriteOptions,
+    ) -> impl Future<Output = HandlerResult> {
+        self.execute_guarded(action, None, options)
+    }
+
+    async fn execute_guarded(
+        &self,
+        action: Action,
+        guards: Option<Vec<Guard>>,
+        options: WriteOptions,
+    ) -> HandlerResult {
         let epoch = self.read_epoch(slice::from_ref(&action))?;
-        self.check_version(epoch.as_ref(), options).await?;
-        let retry = Retry::for_actions(slice::from_ref(&action), epoch.as_ref());
-        let result =
-            self.service().execute(self.caller(), self.mode, action, epoch, options).await?;
+        let preconditions = Preconditions { epoch, guards };
+        self.check_version(&preconditions, options).await?;
+
+        let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
+        let result = self
+            .service()
+            .execute(self.caller(), self.mode, action, preconditions, options)
+            .await?;
         Ok(self.command_response(result, retry))
+    }
+
+    /// Validates the field `guards` of a body.
+    pub fn read_guards(
+        &self,
+        bodies: Option<&[GuardBody]>,
+    ) -> Result<Option<Vec<Guard>>, RequestError> {
+        Ok(bodies.map(|bodies| GuardBody::parse_all(self.mode, bodies)).transpose()?)
     }
 
     /// Rejects a write that needs cluster version 4 before the upgrade. The leader would reject it
     /// too (protocol V2), but with an error that asks for a retry.
     pub async fn check_version(
         &self,
-        epoch: Option<&LeaseEpoch>,
+        preconditions: &Preconditions,
         options: WriteOptions,
     ) -> Result<(), RequestError> {
-        let feature = match epoch {
-            Some(_) => "Quorate-Epoch",
-            None if options.keeps_metadata => "keep_meta=",
-            None => return Ok(()),
+        let feature = match preconditions {
+            Preconditions { guards: Some(_), .. } => "a guard",
+            Preconditions { epoch: Some(_), .. } => "Quorate-Epoch",
+            _ if options.keeps_metadata => "keep_meta=",
+            _ => return Ok(()),
         };
         if self.service().lacks_version_4(self.caller(), options.deadline).await? {
             return Err(RequestError::malformed(format!(
@@ -152,9 +178,12 @@ impl HttpRequest {
         &self,
         action: Action,
         ttl_ms: Option<u64>,
+        guards: Option<Vec<Guard>>,
         options: WriteOptions,
     ) -> HandlerResult {
-        let Some(ttl_ms) = ttl_ms else { return self.execute(action, options).await };
+        let Some(ttl_ms) = ttl_ms else {
+            return self.execute_guarded(action, guards, options).await;
+        };
 
         if action.lease_bound_to().is_some() {
             return Err(RequestError::malformed(
@@ -167,14 +196,14 @@ impl HttpRequest {
             ));
         }
         check_ttl(ttl_ms)?;
-        self.check_version(None, options).await?;
+        let preconditions = Preconditions { epoch: None, guards };
+        self.check_version(&preconditions, options).await?;
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result = Box::pin(self.service().acquire(
             self.caller(),
             self.mode,
-            action,
-            ttl_ms,
+            NewEntry { action, ttl_ms, preconditions },
             options,
             self.take_window_permit(),
         ))

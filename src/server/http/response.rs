@@ -18,8 +18,8 @@ use axum::http::header::{
 };
 use axum::http::{Method, Response, StatusCode, Uri};
 use quorate_api::{
-    Action, Code, Entry, FailureOutcome, FailureReason, Group, LeaseEpoch, Mode, NodeId, Outcome,
-    Problem, Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
+    Action, Code, Entry, FailureOutcome, FailureReason, Group, Mode, NodeId, Outcome, Problem,
+    Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
     outcome_status, write,
 };
 use serde::Serialize;
@@ -27,6 +27,7 @@ use serde::Serialize;
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
+use crate::service::Preconditions;
 
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
@@ -50,7 +51,14 @@ pub(super) enum Retry {
 
 impl Retry {
     /// Returns the safety of repeating commands, with a higher epoch if they have one.
-    pub fn for_actions(actions: &[Action], epoch: Option<&LeaseEpoch>) -> Self {
+    pub fn for_actions(actions: &[Action], preconditions: &Preconditions) -> Self {
+        let Preconditions { epoch, guards } = preconditions;
+
+        // The first attempt may have changed a guarded name, and the retry would then be rejected.
+        if guards.is_some() {
+            return Self::Unsafe;
+        }
+
         let is_safe = |action: &Action| match epoch {
             Some(epoch) => action.retry_is_safe_under(&epoch.lease),
             None => action.retry_is_safe(),
@@ -335,7 +343,7 @@ fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns an error response in the format of RFC 9457.
-fn problem_response(problem: &Problem) -> Response<Body> {
+pub(super) fn problem_response(problem: &Problem) -> Response<Body> {
     let mut response = typed_response(
         problem.status,
         "application/problem+json",

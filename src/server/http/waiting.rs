@@ -21,7 +21,7 @@ use super::route::HandlerResult;
 use super::streams::StreamKind;
 use crate::limits::Resource;
 use crate::registry::{QueryOptions, QueuedName};
-use crate::service::WriteOptions;
+use crate::service::{Preconditions, WriteOptions};
 
 pub const WAIT: Param = Param::header(
     header::WAIT,
@@ -73,8 +73,9 @@ impl HttpRequest {
             }
         };
         let epoch = self.read_epoch(slice::from_ref(&action))?;
-        self.check_version(epoch.as_ref(), options).await?;
-        let retry = Retry::for_actions(slice::from_ref(&action), epoch.as_ref());
+        let preconditions = Preconditions { epoch, guards: None };
+        self.check_version(&preconditions, options).await?;
+        let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
 
         // The limit of streams applies before the write, so that its rejection is `not_applied`. It
         // does not stand in the way of a client that need not wait.
@@ -84,8 +85,10 @@ impl HttpRequest {
         };
 
         let options = WriteOptions { waits: true, ..options };
-        let mut result =
-            self.service().execute(self.caller(), self.mode, action, epoch, options).await?;
+        let mut result = self
+            .service()
+            .execute(self.caller(), self.mode, action, preconditions, options)
+            .await?;
 
         if let Ok(Reply { value: Outcome::Rejected(Rejection::Queued { .. }), revision, .. }) =
             &result

@@ -5,7 +5,7 @@
 //! those out of the log until every member knows the rule (protocol V2). The encodings are in
 //! [`formats`](super::formats).
 
-use quorate_api::{Command, CredentialName, LeaseEpoch, Outcome, UnixMillis};
+use quorate_api::{Command, CredentialName, Guard, LeaseEpoch, Outcome, UnixMillis};
 
 use super::formats::{v3, v4};
 use crate::credentials::CredentialEdit;
@@ -37,8 +37,11 @@ pub enum LogCommand {
 /// One request of a client: a command or a batch, and the rules by which it is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// The commands, each of which gets its own revision. A rejected one does not stop the rest.
+    /// The commands, each of which gets its own revision.
     pub commands: Vec<Command>,
+    /// If present, either these hold and no command is rejected, or nothing is applied (protocol
+    /// C22). Otherwise a rejected command does not stop the rest.
+    pub guards: Option<Vec<Guard>>,
     /// The credential whose leases the write may use, or `None` if it may use any lease.
     pub by: Option<CredentialName>,
     /// The epoch that orders the write after the abandoned attempts of its client (protocol C6).
@@ -94,6 +97,7 @@ impl LogCommand {
             []
             | [
                 Write {
+                    guards: None,
                     epoch: None,
                     first_revision: None,
                     keeps_metadata: false,

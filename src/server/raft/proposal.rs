@@ -10,7 +10,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use quorate_api::{Action, BATCH_LEN_MAX, Command, EPOCH_MAX, TTL_MS_MAX, committed};
+use quorate_api::{Action, BATCH_LEN_MAX, Command, EPOCH_MAX, GUARDS_MAX, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::SMALL_COMMAND_BYTES;
@@ -85,6 +85,9 @@ impl Proposal {
         // Parsing has validated the strings, but no type limits the numbers.
         if write.commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
+        }
+        if write.guards.as_ref().is_some_and(|guards| guards.len() > GUARDS_MAX) {
+            return Err("the write has too many guards".to_owned());
         }
         if write.commands.iter().any(exceeds_max_ttl) {
             return Err("the lease would exceed the maximum TTL".to_owned());

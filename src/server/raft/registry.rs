@@ -303,6 +303,7 @@ impl RaftRegistry {
         let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
 
         Write {
+            guards: options.guards.clone(),
             first_revision,
             defers_release,
             keeps_metadata: options.keeps_metadata,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::principal::{Forbidden, Principal};
-use super::requests::{CommandResult, WriteOptions};
+use super::requests::{CommandResult, Preconditions, WriteOptions};
 use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
@@ -35,9 +35,16 @@ const LOCAL_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// The time limit of the revocation after a failed request, which continues after the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A registration or a join, and the TTL of the lease that is to be created for it.
+pub struct NewEntry {
+    pub action: Action,
+    pub ttl_ms: u64,
+    pub preconditions: Preconditions,
+}
+
 impl Service {
-    /// Creates a lease, and applies `action`, a registration or a join, under it. The request is
-    /// not idempotent, because a retry gets another lease.
+    /// Creates a lease, and writes an entry under it. The request is not idempotent, because a
+    /// retry gets another lease.
     ///
     /// All steps share one deadline, and one `permit`, which counts the request against its
     /// tenant's limit of writes in progress (protocol M7).
@@ -45,12 +52,12 @@ impl Service {
         &self,
         caller: &Principal,
         mode: Mode,
-        mut action: Action,
-        ttl_ms: u64,
+        NewEntry { mut action, ttl_ms, preconditions }: NewEntry,
         options: WriteOptions,
         permit: Option<WindowPermit>,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         caller.check_action(&action)?;
+        preconditions.check_permissions(caller)?;
 
         if let Some(rejection) = self.reject_if_taken(caller, mode, &action, options).await? {
             return Ok(rejection);
@@ -62,7 +69,8 @@ impl Service {
         let create = Action::CreateLease { lease: chosen_id.clone(), ttl_ms, credential: None };
         let create_options = WriteOptions { acks: 1, ..options };
         let started = Instant::now();
-        let created = self.execute(caller, mode, create, None, create_options).await?;
+        let created =
+            self.execute(caller, mode, create, Preconditions::default(), create_options).await?;
         let (lease, incarnation) = match created {
             Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, provenance, .. }) => {
                 (lease, provenance.incarnation)
@@ -98,7 +106,7 @@ impl Service {
             unreachable!("only names and memberships are bound to leases");
         };
         *field = Some(lease.clone());
-        let mut result = self.execute(caller, mode, action, None, options).await?;
+        let mut result = self.execute(caller, mode, action, preconditions, options).await?;
 
         match result.as_mut().map(|reply| (&reply.value, &mut reply.provenance)) {
             Ok((Outcome::Granted { .. } | Outcome::Held { .. }, provenance)) => {

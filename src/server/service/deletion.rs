@@ -74,10 +74,11 @@ impl Service {
         }
 
         let audited = AuditedRequest::begin_deletion(caller, mode, request, actions.len());
-        let result = self.batch(caller, mode, actions, None, options).await?.map(|reply| {
-            let value = count_deleted(&reply.value, leased, next);
-            Reply { value, revision: reply.revision, provenance: reply.provenance }
-        });
+        let result =
+            self.batch(caller, mode, actions, Default::default(), options).await?.map(|reply| {
+                let value = count_deleted(&reply.value, leased, next);
+                Reply { value, revision: reply.revision, provenance: reply.provenance }
+            });
         audited.end_deletion(result.as_ref().map(|reply| reply.value.count));
         Ok(result)
     }

@@ -38,11 +38,12 @@ use std::time::Duration;
 use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::acquire::NewEntry;
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
 pub use self::cluster::RelayedRequest;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, TokenError};
 pub use self::principal::{Forbidden, Principal};
-pub use self::requests::WriteOptions;
+pub use self::requests::{Preconditions, WriteOptions};
 pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
 use crate::limits::OpenConnections;

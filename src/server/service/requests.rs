@@ -14,8 +14,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Consistency, Entry, FailureReason, KeepAliveReply, LeaseEpoch, Mode, Name, Outcome,
-    Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
+    Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name,
+    Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -53,16 +53,45 @@ pub struct WriteOptions {
     pub waits: bool,
 }
 
+/// The conditions of a whole write in `cp`, beside those of its commands.
+#[derive(Clone, Debug, Default)]
+pub struct Preconditions {
+    /// The epoch that orders the write after its client's abandoned attempts (protocol C6).
+    pub epoch: Option<LeaseEpoch>,
+    /// The guards without which nothing is applied (protocol C22).
+    pub guards: Option<Vec<Guard>>,
+}
+
+impl Preconditions {
+    /// Rejects a guard on a name that the client may not read, which its failure would reveal.
+    pub(super) fn check_permissions(&self, caller: &Principal) -> Result<(), Forbidden> {
+        self.guards.iter().flatten().try_for_each(|guard| caller.check_read(guard.name().as_str()))
+    }
+}
+
 impl WriteOptions {
     /// Adds the credential whose leases the client may use. Rejects an unknown client.
     fn on_behalf_of(
         self,
         caller: &Principal,
-        epoch: Option<LeaseEpoch>,
+        preconditions: Preconditions,
     ) -> Result<CommandOptions, Forbidden> {
         let Self { deadline, forward, acks, reserves, keeps_metadata, waits } = self;
         let by = caller.lease_scope()?;
-        Ok(CommandOptions { deadline, forward, acks, reserves, by, epoch, keeps_metadata, waits })
+        preconditions.check_permissions(caller)?;
+
+        let Preconditions { epoch, guards } = preconditions;
+        Ok(CommandOptions {
+            deadline,
+            forward,
+            acks,
+            reserves,
+            by,
+            epoch,
+            guards,
+            keeps_metadata,
+            waits,
+        })
     }
 }
 
@@ -92,11 +121,11 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut action: Action,
-        epoch: Option<LeaseEpoch>,
+        preconditions: Preconditions,
         options: WriteOptions,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
-        let options = options.on_behalf_of(caller, epoch)?;
+        let options = options.on_behalf_of(caller, preconditions)?;
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
@@ -134,13 +163,13 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut actions: Vec<Action>,
-        epoch: Option<LeaseEpoch>,
+        preconditions: Preconditions,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
         for action in &mut actions {
             authorize(caller, action)?;
         }
-        let options = options.on_behalf_of(caller, epoch)?;
+        let options = options.on_behalf_of(caller, preconditions)?;
 
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
@@ -190,7 +219,7 @@ impl Service {
         keep: KeepAlive,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Rejection>>>, Forbidden> {
-        let options = options.on_behalf_of(caller, None)?;
+        let options = options.on_behalf_of(caller, Preconditions::default())?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
 
         let renewing = self.registry(mode).keep_alive(keep, &options);

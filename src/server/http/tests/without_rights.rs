@@ -181,8 +181,14 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
 
     for (caller, may) in &callers {
         let allowed = [
-            service.execute(caller, Mode::Cp, register.clone(), None, write).await.is_ok(),
-            service.batch(caller, Mode::Cp, vec![register.clone()], None, write).await.is_ok(),
+            service
+                .execute(caller, Mode::Cp, register.clone(), Default::default(), write)
+                .await
+                .is_ok(),
+            service
+                .batch(caller, Mode::Cp, vec![register.clone()], Default::default(), write)
+                .await
+                .is_ok(),
             service
                 .query(caller, Mode::Cp, Query::Whereis { name: name(), token: None }, &read)
                 .await

@@ -21,6 +21,7 @@
 //! - [`names`], [`groups`]: registering and joining
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
 //! - [`queues`]: waiting for a name
+//! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`charges`]: how much memory each credential uses
 //! - [`queries`]: read-only queries
 //! - [`sections`]: the table as plain rows, for snapshots
@@ -28,6 +29,7 @@
 
 mod charges;
 mod groups;
+mod guards;
 mod lease_commands;
 mod leases;
 mod names;
@@ -254,7 +256,7 @@ impl Table {
         results
     }
 
-    /// Applies the commands of a write in order. Each succeeds or fails separately.
+    /// Applies a write, and appends one result for each of its commands.
     fn apply_write(
         &mut self,
         write: &Write,
@@ -268,9 +270,24 @@ impl Table {
             None => None,
         };
 
+        match &write.guards {
+            Some(guards) => self.apply_guarded(guards, write, fenced.as_ref(), results, events),
+            None => self.apply_commands(write, fenced.as_ref(), results, events),
+        }
+    }
+
+    /// Applies the commands of a write in order. Each succeeds or fails separately. `fenced` is the
+    /// rejection of the write's epoch, if any.
+    fn apply_commands(
+        &mut self,
+        write: &Write,
+        fenced: Option<&Rejection>,
+        results: &mut Vec<CommandResult>,
+        events: &mut Events,
+    ) {
         for command in &write.commands {
             let change_sets_before = events.change_sets.len();
-            let outcome = match (&fenced, &command.action) {
+            let outcome = match (fenced, &command.action) {
                 // Deleting what has gone with its lease still succeeds, and changes nothing.
                 (Some(Rejection::LeaseExpired), Action::RevokeLease { .. }) => {
                     Outcome::Ended(DeleteOutcome::Before)

@@ -15,8 +15,8 @@ use openraft::raft::{
 };
 use quorate_api::{
     Action, ApToken, Command, Condition, ConflictRecord, Contender, DeleteOutcome, Entry,
-    FailureReason, HiddenOwner, Holder, KeepAliveReply, LeaseEpoch, Meta, Outcome, Rejection,
-    Revision, Role, Token, UnixMillis,
+    FailureReason, Guard, HiddenOwner, Holder, KeepAliveReply, LeaseEpoch, Meta, Outcome,
+    Rejection, Revision, Role, Token, UnixMillis,
 };
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
@@ -289,7 +289,13 @@ fn steps_of_version_4_have_their_golden_bytes() {
     steps.push(("a first write", Write { first_revision: Some(1 << 50), ..first.clone() }.into()));
     steps.push(("a write that keeps metadata", Write { keeps_metadata: true, ..first }.into()));
     let waiter = Write::new(vec![command(register("billing", "a", Some("l")))], None, None);
-    steps.push(("a write that waits", Write { waits: true, ..waiter }.into()));
+    steps.push(("a write that waits", Write { waits: true, ..waiter.clone() }.into()));
+    let guards = Some(vec![
+        Guard::Token(text("a"), Token::Cp(5)),
+        Guard::Revision(text("b"), Revision::Cp(300)),
+        Guard::Absent(text("c")),
+    ]);
+    steps.push(("a write with guards", Write { guards, ..waiter.clone() }.into()));
     let at = Some(UnixMillis(1_700_000_000_000));
     steps.push(("an expiry with its time", LogCommand::Expire { leases: vec![5], at }));
     steps.push(("a release with its time", LogCommand::Release { lease: 5, entries_max: 7, at }));
@@ -551,6 +557,8 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
         MemberLeased => Rejection::MemberLeased { current: entry() },
         EpochStale => Rejection::EpochStale { epoch: 5 },
         Queued => Rejection::Queued { current: entry() },
+        GuardFailed => Rejection::GuardFailed { name: text("billing"), current: Some(entry()) },
+        Aborted => Rejection::Aborted,
     })
 }
 
@@ -559,7 +567,13 @@ fn add_outcomes(golden: &mut Golden) {
     add_frozen(golden, outcomes(Some(HiddenOwner { owner: text("b"), token: Token::Cp(5) })));
     let mut rejections = rejections();
     rejections.retain(|(_, rejection)| {
-        !matches!(rejection, Rejection::EpochStale { .. } | Rejection::Queued { .. })
+        !matches!(
+            rejection,
+            Rejection::EpochStale { .. }
+                | Rejection::Queued { .. }
+                | Rejection::GuardFailed { .. }
+                | Rejection::Aborted
+        )
     });
     add_frozen(golden, rejections);
 

@@ -85,6 +85,7 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
 fn freeze_write(write: Write) -> LogCommandV3 {
     let Write {
         commands,
+        guards,
         by,
         epoch,
         first_revision,
@@ -94,8 +95,8 @@ fn freeze_write(write: Write) -> LogCommandV3 {
         detaches_members,
     } = write;
     debug_assert_eq!(
-        (epoch, first_revision, keeps_metadata, waits),
-        (None, None, false, false),
+        (guards, epoch, first_revision, keeps_metadata, waits),
+        (None, None, None, false, false),
         "these fields need version 4"
     );
 

@@ -240,6 +240,13 @@ enum RejectionV3 {
     Queued {
         current: Entry,
     },
+    #[serde(skip)]
+    GuardFailed {
+        name: Name,
+        current: Option<Entry>,
+    },
+    #[serde(skip)]
+    Aborted,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -10,7 +10,7 @@
 //! ```
 
 use minicbor::{Decode, Decoder, Encode};
-use quorate_api::{Action, Command, Condition, LeaseEpoch, Revision, Token, UnixMillis};
+use quorate_api::{Action, Command, Condition, Guard, LeaseEpoch, Revision, Token, UnixMillis};
 
 use super::credentials::EditRecord;
 use super::{
@@ -73,6 +73,8 @@ enum LogRecord<'a> {
         keeps_metadata: Option<bool>,
         #[n(6)]
         waits: Option<bool>,
+        #[b(7)]
+        guards: Option<Vec<GuardRecord<'a>>>,
     },
     #[n(1)]
     Expire {
@@ -102,6 +104,17 @@ struct EpochRecord<'a> {
     incarnation: u64,
     #[n(2)]
     epoch: u64,
+}
+
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum GuardRecord<'a> {
+    #[n(0)]
+    Token(#[b(0)] &'a str, #[n(1)] u64),
+    #[n(1)]
+    Revision(#[b(0)] &'a str, #[n(1)] u64),
+    #[n(2)]
+    Absent(#[b(0)] &'a str),
 }
 
 #[derive(Encode, Decode)]
@@ -222,6 +235,7 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
 fn write_record(write: &Write) -> LogRecord<'_> {
     let Write {
         commands,
+        guards,
         by,
         epoch,
         first_revision,
@@ -244,6 +258,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         first_revision: *first_revision,
         keeps_metadata: keeps_metadata.then_some(true),
         waits: waits.then_some(true),
+        guards: guards.as_ref().map(|guards| guards.iter().map(GuardRecord::from).collect()),
     }
 }
 
@@ -278,7 +293,11 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 first_revision,
                 keeps_metadata,
                 waits,
+                guards,
             } => writes.push(Write {
+                guards: guards
+                    .map(|it| it.into_iter().map(Guard::try_from).collect())
+                    .transpose()?,
                 commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
                 by: optional_text(by)?,
                 epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
@@ -328,6 +347,29 @@ impl TryFrom<EpochRecord<'_>> for LeaseEpoch {
 
     fn try_from(EpochRecord { lease, incarnation, epoch }: EpochRecord) -> Result<Self, Damage> {
         Ok(Self { lease: text(lease)?, incarnation, epoch })
+    }
+}
+
+impl<'a> From<&'a Guard> for GuardRecord<'a> {
+    fn from(guard: &'a Guard) -> Self {
+        let name = guard.name().as_str();
+        match guard {
+            Guard::Token(_, token) => Self::Token(name, token_number(*token)),
+            Guard::Revision(_, revision) => Self::Revision(name, revision_number(revision)),
+            Guard::Absent(_) => Self::Absent(name),
+        }
+    }
+}
+
+impl TryFrom<GuardRecord<'_>> for Guard {
+    type Error = Damage;
+
+    fn try_from(record: GuardRecord) -> Result<Self, Damage> {
+        Ok(match record {
+            GuardRecord::Token(name, token) => Self::Token(text(name)?, Token::Cp(token)),
+            GuardRecord::Revision(name, at) => Self::Revision(text(name)?, Revision::Cp(at)),
+            GuardRecord::Absent(name) => Self::Absent(text(name)?),
+        })
     }
 }
 

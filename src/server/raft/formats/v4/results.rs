@@ -98,6 +98,15 @@ enum OutcomeRecord<'a> {
         #[b(0)]
         current: EntryRecord<'a>,
     },
+    #[n(18)]
+    GuardFailed {
+        #[b(0)]
+        name: &'a str,
+        #[b(1)]
+        current: Option<EntryRecord<'a>>,
+    },
+    #[n(19)]
+    Aborted,
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
@@ -183,6 +192,11 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                 }
                 Rejection::EpochStale { epoch } => Self::EpochStale { epoch: *epoch },
                 Rejection::Queued { current } => Self::Queued { current: current.into() },
+                Rejection::GuardFailed { name, current } => {
+                    let current = current.as_ref().map(Into::into);
+                    Self::GuardFailed { name: name.as_str(), current }
+                }
+                Rejection::Aborted => Self::Aborted,
             },
         }
     }
@@ -227,6 +241,10 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             }
             Record::EpochStale { epoch } => Rejection::EpochStale { epoch },
             Record::Queued { current } => Rejection::Queued { current: current.try_into()? },
+            Record::GuardFailed { name, current } => {
+                Rejection::GuardFailed { name: text(name)?, current: optional(current)? }
+            }
+            Record::Aborted => Rejection::Aborted,
         };
         Ok(Self::Rejected(rejection))
     }

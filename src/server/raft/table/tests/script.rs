@@ -451,5 +451,7 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::LeaseForeign => "refused: another's lease".to_owned(),
         Rejection::EpochStale { epoch } => format!("refused: the lease has epoch {epoch}"),
         Rejection::Queued { current } => format!("queued behind {}", current.holder_text()),
+        Rejection::GuardFailed { name, current } => format!("refused: {name}, {}", now(current)),
+        Rejection::Aborted => "aborted".to_owned(),
     }
 }

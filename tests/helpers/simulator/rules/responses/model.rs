@@ -1,14 +1,14 @@
-//! A model of the table of `cp`, written from the rules C1, C6, C7, C21 and H11. It keeps every
-//! version of everything, so that it can say what was true at any revision.
+//! A model of the table of `cp`, written from the rules C1, C6, C7, C21, C22 and H11. It keeps
+//! every version of everything, so that it can say what was true at any revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use quorate_api::{
-    Action, Change, Command, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Holder,
-    LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
+    Action, Change, Command, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Guard,
+    Holder, LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
 };
-use quorate_server::internals::raft::{LogCommand, Table};
+use quorate_server::internals::raft::{LogCommand, Table, Write};
 
 /// The key of an entry. All names come before all members, as they do in a watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,7 @@ impl Key {
 }
 
 /// The values that something has had, each with the revision at which it began.
+#[derive(Clone)]
 struct Versions<T>(Vec<(u64, Option<T>)>);
 
 impl<T> Default for Versions<T> {
@@ -49,13 +50,14 @@ pub struct AppliedCommand<'a> {
     /// The credential whose leases the command may use.
     pub by: Option<&'a CredentialName>,
     pub epoch: Option<&'a LeaseEpoch>,
+    pub guards: Option<&'a [Guard]>,
     pub outcome: Outcome,
     /// The revision of the table after the command.
     pub revision: u64,
     pub has_changed_table: bool,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Model {
     entries: BTreeMap<Key, Versions<Entry>>,
     leases: BTreeMap<LeaseId, Versions<LeaseInfo>>,
@@ -163,13 +165,13 @@ impl Model {
             let by = write.by.as_ref();
             let epoch = write.epoch.as_ref();
             let fenced = epoch.and_then(|epoch| self.record_epoch(epoch, by).err());
+            let aborted = self.check_guards(write, fenced.as_ref()).err();
             for command in &write.commands {
                 let revision_before = self.revision();
-                let outcome = match &fenced {
-                    Some(rejection) => self.shut_out(&command.action, rejection),
-                    None => self.execute(command, by, write.waits),
+                let outcome = match &aborted {
+                    Some(rejection) => Err(rejection.clone()),
+                    None => self.apply_command(command, write, fenced.as_ref()),
                 };
-                self.serve_waiters(revision_before, Some(command.at));
                 let outcome = outcome.unwrap_or_else(Outcome::Rejected);
                 let revision = self.revision();
                 let has_changed_table = revision > revision_before;
@@ -177,6 +179,7 @@ impl Model {
                     command,
                     by,
                     epoch,
+                    guards: write.guards.as_deref(),
                     outcome,
                     revision,
                     has_changed_table,
@@ -184,6 +187,38 @@ impl Model {
             }
         }
         applied
+    }
+
+    fn apply_command(
+        &mut self,
+        command: &Command,
+        write: &Write,
+        fenced: Option<&Rejection>,
+    ) -> Result<Outcome, Rejection> {
+        let revision_before = self.revision();
+        let outcome = match fenced {
+            Some(rejection) => self.shut_out(&command.action, rejection),
+            None => self.execute(command, write.by.as_ref(), write.waits),
+        };
+        self.serve_waiters(revision_before, Some(command.at));
+        outcome
+    }
+
+    /// Returns the rejection that stops a guarded write as a whole (protocol C22).
+    fn check_guards(&self, write: &Write, fenced: Option<&Rejection>) -> Result<(), Rejection> {
+        let Some(guards) = &write.guards else { return Ok(()) };
+        for guard in guards {
+            let current = self.current(&Key::Name(guard.name().to_string()));
+            match (guard, &current) {
+                (Guard::Absent(_), None) => {}
+                (Guard::Token(_, token), Some(entry)) if entry.token == *token => {}
+                (Guard::Revision(_, revision), Some(entry)) if entry.revision == *revision => {}
+                _ => return Err(Rejection::GuardFailed { name: guard.name().clone(), current }),
+            }
+        }
+
+        let mut trial = self.clone();
+        write.commands.iter().try_for_each(|it| trial.apply_command(it, write, fenced).map(drop))
     }
 
     /// Checks and records the epoch of a write (protocol C6).

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use quorate_api::{
-    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, JoinBody,
-    LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection, Token, batch, committed,
-    read,
+    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
+    GuardBody, JoinBody, LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection,
+    Token, batch, committed, read,
 };
 use quorate_server::internals::raft::Freeze;
 
@@ -38,12 +38,14 @@ pub struct SentWrite {
     /// True if the registration asks to wait in a queue (protocol C21).
     waits: bool,
     epoch: Option<LeaseEpoch>,
+    guards: Option<Vec<Guard>>,
 }
 
 struct LoggedCommand {
     fingerprint: Fingerprint,
     by: Option<CredentialName>,
     epoch: Option<LeaseEpoch>,
+    guards: Option<Vec<Guard>>,
     outcome: Outcome,
     revision: u64,
 }
@@ -80,11 +82,13 @@ impl Writes {
         let is_batch = request.route() == ["batch"];
         let epoch = request.content.header("quorate-epoch").and_then(|text| text.parse().ok());
         let waits = request.content.header("quorate-wait").is_some();
-        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, waits, epoch })
+        let guards = guards_of(request);
+        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, waits, epoch, guards })
     }
 
     pub fn note_applied(&mut self, applied: AppliedCommand<'_>) -> anyhow::Result<()> {
-        let AppliedCommand { command, by, epoch, outcome, revision, has_changed_table } = applied;
+        let AppliedCommand { command, by, epoch, guards, outcome, revision, has_changed_table } =
+            applied;
         let mut fingerprint = Fingerprint::of(command.node, &command.action);
         if !self.requested.contains(&fingerprint) {
             // The server has chosen the id of the lease.
@@ -96,7 +100,8 @@ impl Writes {
         }
         let by = by.cloned();
         let epoch = epoch.cloned();
-        self.logged.push(LoggedCommand { fingerprint, by, epoch, outcome, revision });
+        let guards = guards.map(<[Guard]>::to_vec);
+        self.logged.push(LoggedCommand { fingerprint, by, epoch, guards, outcome, revision });
         Ok(())
     }
 
@@ -126,7 +131,7 @@ impl Writes {
             Some("unknown") => {
                 let fenced = write.epoch.as_ref().map(|epoch| &epoch.lease);
                 let is_safe = write.actions.iter().all(|action| may_be_retried(action, fenced));
-                let is_right = problem["retryable"] == is_safe;
+                let is_right = problem["retryable"] == (is_safe && write.guards.is_none());
                 ensure!(is_right, "the advice about a retry is wrong (protocol C6)");
                 Ok(())
             }
@@ -161,7 +166,9 @@ impl Writes {
 
         match (&outcomes[..], write.ttl_ms) {
             // These two responses come from a read and from a keep-alive.
-            ([Outcome::Rejected(rejection)], Some(_)) => {
+            ([Outcome::Rejected(rejection)], Some(_))
+                if !matches!(rejection, Rejection::GuardFailed { .. }) =>
+            {
                 return check_poll(model, rejection, revision);
             }
             ([Outcome::LeaseHeld { lease, .. }], _) => {
@@ -217,6 +224,8 @@ impl Writes {
 
         let has_epoch = |row: &&[LoggedCommand]| row[0].epoch == write.epoch;
         ensure!(rows.iter().any(has_epoch), "the log has another epoch (protocol C6)");
+        let has_guards = |row: &&[LoggedCommand]| row[0].guards == write.guards;
+        ensure!(rows.iter().any(has_guards), "the log has other guards (protocol C22)");
 
         let binds_lease = write.actions.iter().any(|action| action.lease_bound_to().is_some());
         let is_restricted = |row: &&[LoggedCommand]| row[0].by.as_ref() == arrival.lease_scope();
@@ -261,7 +270,7 @@ fn claimed_outcomes(write: &SentWrite, response: &Response) -> anyhow::Result<Ve
     let body = &response.content.body;
     committed::decode(|| {
         Ok(if response.status >= 300 {
-            // A stale epoch rejects all commands of a batch.
+            // A stale epoch rejects all commands of a batch, as does any rejection with guards.
             vec![Outcome::Rejected(rejection_in(response)?); write.actions.len()]
         } else if write.is_batch {
             batch::read_results(Mode::Cp, &write.actions, body)?
@@ -331,6 +340,11 @@ fn parse(request: &Request, arrival: &Arrival) -> Option<(Vec<Action>, Option<u6
         _ => return None,
     };
     Some((vec![action], None))
+}
+
+fn guards_of(request: &Request) -> Option<Vec<Guard>> {
+    let json = request.content.json().get("guards")?.to_string();
+    GuardBody::parse_all(Mode::Cp, &serde_json::from_str::<Vec<_>>(&json).ok()?).ok()
 }
 
 fn condition_of(request: &Request) -> Option<Condition> {

@@ -30,7 +30,7 @@ const LEFT_OUT: [&str; 4] = [
     "/v1/credentials",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 4] = ["forward", "keep_meta", "quorate-epoch", "quorate-wait"];
+const ONLY_IN_CP: [&str; 5] = ["forward", "guards", "keep_meta", "quorate-epoch", "quorate-wait"];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -149,6 +149,7 @@ impl RequestSource {
         }
         if values.contains_key("quorate-wait") {
             values.remove("ttl_ms");
+            values.remove("guards");
             values.extend(self.value(feature, "lease").map(|lease| ("lease", ("body", lease))));
         }
         if feature.method == "put" && values.contains_key("ttl_ms") {
@@ -189,6 +190,15 @@ impl RequestSource {
                     json!({ "register": { "name": name, "owner": "alice", "meta": { "at": at } } })
                 };
                 (0..pick(random, &[1, 2, 25])).map(register).collect()
+            }
+            "guards" => {
+                let name = format!("{key}{}", random.random_range(0..3));
+                match random.random_range(0..4) {
+                    0 => json!([]),
+                    1 => json!([{ "name": name, "absent": true }]),
+                    2 => json!([{ "name": name, "token": learned("token")? }]),
+                    _ => json!([{ "name": name, "revision": learned("revision")? }]),
+                }
             }
             "id" | "after" if path.contains("/conflicts") => json!(learned("token")?),
             "after" if path.ends_with("/watch") => json!(learned("revision")?),
