@@ -60,6 +60,7 @@ pub use crate::model::event::{
     Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
 pub use crate::model::guard::{GUARDS_MAX, Guard};
+pub use crate::model::history::{EndCause, EndKind, NameHistory, PastGrant, PastReason};
 pub use crate::model::ident::{
     CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member,
     Meta, Mode, Name, NodeId, Owner, RecordId, SERVERS_MAX, portable_json,
@@ -104,6 +105,7 @@ pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, HeartbeatBody, PositionBody, StateBody};
 pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
 pub use crate::wire::guard::GuardBody;
+pub use crate::wire::history::{HistoryBody, PastGrantBody};
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
     CreateLeaseBody, KeepAliveBody, KeepAliveEachBody, KeepAliveResultBody, KeptAliveBody,

@@ -39,7 +39,7 @@ use self::entries::registry;
 use self::groups::{messages, run};
 use self::leases::{batch, lease, watch};
 use self::local_cluster::{dev, faults};
-use self::names::{conflicts, lock};
+use self::names::{conflicts, history, lock};
 use self::servers::{
     agent, backup, cluster, completions, credential, health, process_limits, provision, serve,
     tenants,
@@ -96,6 +96,8 @@ enum Command {
     Local(faults::LocalCommand),
     #[command(flatten)]
     Registry(registry::RegistryCommand),
+    /// Shows who has held a name in cp, and why that ended
+    History(history::HistoryArgs),
     /// Lists ap names that had two owners, and which owner lost
     Conflicts(conflicts::ConflictsArgs),
     /// Sends a message to the owner of a name
@@ -146,7 +148,7 @@ enum Command {
 
 /// The groups in which `--help` lists the commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Names", &["register", "whereis", "unregister", "names", "conflicts", "lock"]),
+    ("Names", &["register", "whereis", "unregister", "names", "history", "conflicts", "lock"]),
     (
         "Groups and messages",
         &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"],
@@ -306,6 +308,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Publish(args) => messages::publish(args),
         Command::Inbox(args) => messages::inbox(args),
         Command::Batch(args) => batch::run(args),
+        Command::History(args) => history::run(args),
         Command::Conflicts(args) => conflicts::run(args),
         Command::Cluster(args) => cluster::run(args),
         Command::Usage(args) => tenants::show_usage(args),

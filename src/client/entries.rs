@@ -12,8 +12,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_api::{
     Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, Guard, HiddenOwner, LeaseId,
-    Member, Meta, Name, Outcome, Owner, Page, Provenance, Query, QueryResult, RecordId, Rejection,
-    Reply, Revision, Token,
+    Member, Meta, Name, NameHistory, Outcome, Owner, Page, Provenance, Query, QueryResult,
+    RecordId, Rejection, Reply, Revision, Token,
 };
 
 use crate::client::Client;
@@ -59,6 +59,11 @@ impl Client {
             QueryResult::Rejected(Rejection::NotFound | Rejection::TokenStale { .. }) => Ok(false),
             other => Err(unexpected_result(other)),
         }
+    }
+
+    /// `cp`: returns who has held a name under a lease, from when to when, and why that ended.
+    pub async fn history(&self, name: impl IntoIdent<Name>) -> Result<NameHistory, Error> {
+        self.call(Call::history(self.mode(), &ident(name)?)).await
     }
 
     /// Deletes a registration. With a fencing token, only that grant is deleted, never a later one.

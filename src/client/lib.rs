@@ -70,10 +70,11 @@ mod admin;
 // in `quorate-api`.
 pub use quorate_api::{
     Action, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, DeleteOutcome,
-    EndReason, Entry, FailureReason, Filter, Group as GroupName, GroupCount, Guard, HiddenOwner,
-    Holder, IdentError, InboxMessage, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member,
-    Meta, Mode, Name, Outcome, Owner, Page, Position, Provenance, Query, QueryResult, Recipient,
-    RecordId, Rejection, Reply, Revision, Token, UnixMillis,
+    EndCause, EndKind, EndReason, Entry, FailureReason, Filter, Group as GroupName, GroupCount,
+    Guard, HiddenOwner, Holder, IdentError, InboxMessage, KeepAliveReply, LeaseId, LeaseInfo,
+    LeaseStatus, Member, Meta, Mode, Name, NameHistory, Outcome, Owner, Page, PastGrant,
+    PastReason, Position, Provenance, Query, QueryResult, Recipient, RecordId, Rejection, Reply,
+    Revision, Token, UnixMillis,
 };
 
 pub use crate::admin::backup::Download;

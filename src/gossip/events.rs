@@ -159,7 +159,7 @@ fn creation(entry: Entry) -> Change {
 fn deletion(entry: Entry, reason: EndReason) -> Change {
     match entry.holder {
         Holder::Member(..) => Change::Left { entry, reason },
-        Holder::Owner(..) => Change::Ended { entry, reason },
+        Holder::Owner(..) => Change::Ended { entry, reason, cause: None },
     }
 }
 

@@ -24,8 +24,8 @@ use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
-    LeaseEpoch, LeaseId, Meta, Mode, Name, Outcome, Owner, PAGE_BYTES_MAX, Position, Query,
-    QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX, Position,
+    Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -91,6 +91,15 @@ pub trait Registry: Send + Sync + 'static {
         names: &[Name],
         options: &QueryOptions,
     ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure>;
+
+    /// `cp`: returns the current entry of a name, and its past grants (protocol C23).
+    async fn history(
+        &self,
+        _name: &Name,
+        _options: &QueryOptions,
+    ) -> Result<Reply<NameHistory>, QueryFailure> {
+        Err(QueryFailure(FailureReason::Internal("this registry keeps no history".to_owned())))
+    }
 
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
     /// commands are not allowed. In `cp`, the batch is one log entry, and is therefore atomic.
@@ -264,6 +273,8 @@ pub struct CommandOptions {
     pub reserves: bool,
     /// The credential whose leases the command may use. `None` allows any lease.
     pub by: Option<CredentialName>,
+    /// `cp`: the client's own credential, which the history of a name records (protocol C23).
+    pub author: Option<CredentialName>,
     /// `cp`: the epoch that orders the command after its client's abandoned attempts (protocol C6).
     pub epoch: Option<LeaseEpoch>,
     /// `cp`: the guards without which nothing is applied (protocol C22).
@@ -283,6 +294,7 @@ impl CommandOptions {
             acks: 1,
             reserves: true,
             by: None,
+            author: None,
             epoch: None,
             guards: None,
             keeps_metadata: false,

@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::entry::{ConflictRecord, Entry, Holder};
+use super::history::EndCause;
 use super::ident::{Group, LeaseId, Name};
 use super::token::{Position, Revision, Token};
 
@@ -114,8 +115,8 @@ pub enum Change {
     Registered { entry: Entry, previous: Option<Box<Entry>> },
     /// An existing grant or member has new metadata or a new lease.
     Updated { entry: Entry, previous: Option<Box<Entry>> },
-    /// A name's grant was deleted.
-    Ended { entry: Entry, reason: EndReason },
+    /// A name's grant was deleted. It has a `cause` if its [history](crate::NameHistory) has it.
+    Ended { entry: Entry, reason: EndReason, cause: Option<Box<EndCause>> },
     /// A member joined a group.
     Joined { entry: Entry },
     /// A membership was deleted.
@@ -157,7 +158,7 @@ impl Change {
     /// Returns the entry's lease, if the entry was deleted because that lease expired.
     pub fn expired_lease(&self) -> Option<&LeaseId> {
         match self {
-            Change::Ended { entry, reason: EndReason::LeaseExpired }
+            Change::Ended { entry, reason: EndReason::LeaseExpired, .. }
             | Change::Left { entry, reason: EndReason::LeaseExpired } => entry.lease.as_ref(),
             _ => None,
         }

@@ -11,6 +11,7 @@
 //! - [`lease`]: leases as clients see them
 //! - [`epoch`]: the order of the attempts of writes under a lease
 //! - [`event`]: what a watch reports
+//! - [`history`]: the past holders of a name
 //! - [`message`]: what is sent to owners and members
 //! - [`call`]: consistency levels, watch options, and failure reasons
 //! - [`committed`]: decoding data from the log
@@ -31,6 +32,7 @@ pub mod entry;
 pub mod epoch;
 pub mod event;
 pub mod guard;
+pub mod history;
 pub mod ident;
 pub mod lease;
 pub mod message;

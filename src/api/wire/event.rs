@@ -32,6 +32,7 @@ use super::json::{NumberText, bytes};
 use super::sse;
 use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
+use crate::model::history::{EndCause, EndKind};
 use crate::model::ident::Mode;
 use crate::model::token::Position;
 
@@ -58,6 +59,12 @@ pub struct ChangeBody<'a> {
     /// `left`, `lease_expired` or `lease_revoked`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Cow<'a, str>>,
+    /// `cp`, with `ended` of a leased name: who ended it, as in the name's history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<EndKind>,
+    /// With `cause`: the credential of the request that ended the name, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<Cow<'a, str>>,
     /// With the reason `conflict`: the fencing token of the winning grant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
@@ -204,8 +211,12 @@ impl<'a> From<&'a Change> for ChangeBody<'a> {
             Change::Registered { previous, .. } | Change::Updated { previous, .. } => {
                 body.previous = previous.as_deref().map(EntryBody::from);
             }
-            Change::Ended { reason, .. } => {
+            Change::Ended { reason, cause, .. } => {
                 body.reason = Some(reason_text(reason, UNREGISTERED).into());
+                if let Some(EndCause { kind, credential }) = cause.as_deref() {
+                    body.cause = Some(*kind);
+                    body.credential = credential.as_ref().map(|name| name.as_str().into());
+                }
                 if let EndReason::Conflict { winner } = reason {
                     body.winner = Some(winner.into());
                 }
@@ -299,7 +310,12 @@ impl ChangeBody<'_> {
                 previous: self.parse_previous(mode)?,
             },
             "ended" => {
-                Change::Ended { entry: self.parse_entry(mode)?, reason: self.parse_reason(mode)? }
+                let credential = self.credential.as_ref().map(|name| name.parse()).transpose()?;
+                Change::Ended {
+                    entry: self.parse_entry(mode)?,
+                    reason: self.parse_reason(mode)?,
+                    cause: self.cause.map(|kind| Box::new(EndCause { kind, credential })),
+                }
             }
             "joined" => Change::Joined { entry: self.parse_entry(mode)? },
             "left" => {

@@ -15,6 +15,7 @@
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`credential`], [`faults`], [`usage`]: their JSON bodies
 //! - [`guard`]: the guards of a write
+//! - [`history`]: the past holders of a name
 //! - [`changed`]: the change check
 //! - [`lookup`]: the lookup of several names
 //! - [`deletion`]: deletion by prefix
@@ -45,6 +46,7 @@ pub mod event;
 pub mod faults;
 pub mod guard;
 pub mod header;
+pub mod history;
 pub mod host;
 pub mod json;
 pub mod lease;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_api::{
-    Change, EndReason, Entry, Filter, Group, Mode, Name, Position, Revision, WatchEvent, event,
+    Change, EndReason, Entry, Filter, Group, Mode, Name, PastReason, Position, Revision,
+    WatchEvent, event,
 };
 use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
@@ -21,6 +22,7 @@ use serde_json::value::RawValue;
 use super::stream::{describe_interruption, run_stream};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::names::history::describe_cause;
 use crate::cli::output::{Format, UNSURE_NOTE, key_of};
 use crate::cli::stdout::write_line;
 
@@ -247,8 +249,12 @@ fn change_line(revision: &Revision, change: &Change) -> String {
         Change::Updated { entry, .. } => {
             format!("{}  {}", entry_line(revision, "updated", entry), entry.meta.as_str())
         }
-        Change::Ended { entry, reason } => {
-            format!("{}  {}", entry_line(revision, "ended", entry), describe_end(reason))
+        Change::Ended { entry, reason, cause } => {
+            let end = match (PastReason::of(reason), cause) {
+                (Some(reason), Some(cause)) => describe_cause(reason, cause),
+                _ => describe_end(reason).to_owned(),
+            };
+            format!("{}  {end}", entry_line(revision, "ended", entry))
         }
         Change::Joined { entry } => entry_line(revision, "joined", entry),
         Change::Left { entry, reason } => {
@@ -271,7 +277,7 @@ fn entry_line(revision: &Revision, verb: &str, entry: &Entry) -> String {
 
 fn describe_end(reason: &EndReason) -> &'static str {
     match reason {
-        EndReason::Given => "released",
+        EndReason::Given => "it was deleted",
         EndReason::LeaseExpired => "its lease expired",
         EndReason::LeaseRevoked => "its lease was revoked",
         EndReason::Conflict { .. } => "lost a conflict",

@@ -18,10 +18,10 @@ use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
     DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions, Query,
-    QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody,
-    SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease,
-    message, write,
+    MemberBody, MessageBody, Mode, Name, NameHistory, NameSelection, NodeId, Outcome, Permissions,
+    Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
+    RevokedLeasesBody, SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody,
+    batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -298,6 +298,15 @@ impl<'a> Call<'a, (), ()> {
             Resend::Hedged,
             move |options| Ok(request::lookup(mode, names, options)),
             move |response| response::parse_lookup(mode, names.len(), response),
+        )
+    }
+
+    /// Returns the history of a name, with the consistency of a query.
+    pub(crate) fn history(mode: Mode, name: &'a Name) -> Call<'a, NameHistory, Cause> {
+        Call::new(
+            Resend::Hedged,
+            move |options| Ok(request::history(mode, name, options)),
+            move |response| response::parse_history(mode, response),
         )
     }
 

@@ -205,6 +205,15 @@ fn push_selection(path: &mut String, query: &Query) {
     }
 }
 
+/// Builds the request for the history of a name.
+pub(super) fn history(mode: Mode, name: &Name, options: &CallOptions) -> PreparedRequest {
+    let mut path = name_path(mode, name) + "/history";
+    push_timeout(&mut path, options.timeout);
+    push_consistency(&mut path, options);
+    push_forward(&mut path, mode, options);
+    PreparedRequest::get(path)
+}
+
 /// Builds the request that checks whether names have changed since an earlier check.
 pub(super) fn changed(
     mode: Mode,

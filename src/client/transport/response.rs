@@ -16,8 +16,9 @@
 use std::str::FromStr;
 
 use quorate_api::{
-    Action, Code, DecodeError, EntryBody, FailureOutcome, FailureReason, Mode, Outcome, Provenance,
-    Query, QueryResult, ReceivedProblem, Rejection, Reply, Revision, batch, header, read,
+    Action, Code, DecodeError, EntryBody, FailureOutcome, FailureReason, HistoryBody, Mode,
+    NameHistory, Outcome, Provenance, Query, QueryResult, ReceivedProblem, Rejection, Reply,
+    Revision, batch, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -112,6 +113,15 @@ pub(super) fn parse_query(
         Some(rejection) => with_headers(mode, response, QueryResult::Rejected(rejection)),
         None => Err(cause_of(mode, problem)),
     }
+}
+
+/// Parses the history of a name.
+pub(super) fn parse_history(mode: Mode, response: &Response) -> Result<NameHistory, Cause> {
+    if response.status != 200 {
+        return Err(failure(mode, response));
+    }
+    let body = serde_json::from_slice::<HistoryBody>(&response.body).map_err(DecodeError::from);
+    body.and_then(NameHistory::try_from).map_err(|reason| unreadable(response, reason))
 }
 
 /// Parses the response to a lookup of `count` names.

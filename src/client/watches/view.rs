@@ -74,7 +74,7 @@ impl WatchView {
                 if before == *entry { None } else { Some(change) }
             }
 
-            Change::Ended { entry, reason } | Change::Left { entry, reason } => {
+            Change::Ended { entry, reason, .. } | Change::Left { entry, reason } => {
                 let key = ViewKey::of(entry);
 
                 // The holder may be alive, and send its keep-alives to the other side of a
@@ -122,7 +122,7 @@ impl WatchView {
             let reason =
                 if entry.lease.is_some() { EndReason::LeaseExpired } else { EndReason::Given };
             changes.push(match entry.holder {
-                Holder::Owner(..) => Change::Ended { entry, reason },
+                Holder::Owner(..) => Change::Ended { entry, reason, cause: None },
                 Holder::Member(..) => Change::Left { entry, reason },
             });
         }

@@ -203,7 +203,7 @@ fn change_text(change: &Change) -> String {
         Change::Ended { entry, reason: EndReason::Conflict { .. } } => {
             text(entry, "lost a conflict")
         }
-        Change::Ended { entry, reason } => text(entry, &format!("ended ({reason:?})")),
+        Change::Ended { entry, reason, .. } => text(entry, &format!("ended ({reason:?})")),
         Change::Joined { entry } => text(entry, "joined"),
         Change::Left { entry, .. } => text(entry, "left"),
         Change::LeaseExpired { lease } => format!("lease {lease} expired"),

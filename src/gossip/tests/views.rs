@@ -81,7 +81,7 @@ impl Watchers {
 /// Checks that only an entry with a lease ends because of its lease. While a server is unsure, a
 /// client keeps the entries that are reported as expired.
 fn check_reason(change: &Change) -> Result<(), String> {
-    if let Change::Ended { entry, reason } | Change::Left { entry, reason } = change
+    if let Change::Ended { entry, reason, .. } | Change::Left { entry, reason } = change
         && matches!(reason, EndReason::LeaseExpired | EndReason::LeaseRevoked)
         && entry.lease.is_none()
     {

@@ -18,8 +18,8 @@
 //! `GET /changed` lets a client with a cache ask whether names have changed, without reading them.
 
 use quorate_api::{
-    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
-    NameSelection, NamesBody, Query, RegisterBody,
+    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, HistoryBody, IfMatch,
+    InvalidCondition, Mode, Name, NameSelection, NamesBody, Query, RegisterBody,
 };
 
 use super::openapi::NAME_ENTRY;
@@ -58,7 +58,14 @@ pub const CONDITION_REJECTIONS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists, Code::GuardFailed];
 
 pub fn routes() -> Vec<Route> {
-    vec![list_route(), whereis_route(), register_route(), unregister_route(), changed_route()]
+    vec![
+        list_route(),
+        whereis_route(),
+        register_route(),
+        unregister_route(),
+        history_route(),
+        changed_route(),
+    ]
 }
 
 fn list_route() -> Route {
@@ -187,6 +194,36 @@ async fn unregister(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_command().await?;
     let action = Action::Unregister { name: request.path_param(&NAME)?, token: params.token()? };
     request.execute(action, options).await
+}
+
+fn history_route() -> Route {
+    Route::get("/names/{name}/history", history)
+        .named("names", "history", "`cp`: returns who has held a name, and why that ended.")
+        .description("Only grants that had a lease are recorded, from cluster version 4 on.")
+        .params(&[NAME])
+        .params(LIST_OPTIONS)
+        .json_response::<HistoryBody>(200, "The past grants, and the current one.")
+        .problems(&[REGISTRY_FAILURES])
+}
+
+async fn history(request: HttpRequest) -> HandlerResult {
+    let (options, _) = request.read_query()?;
+    let name = request.path_param::<Name>(&NAME)?;
+    request.caller().check_read(name.as_str())?;
+
+    if request.mode == Mode::Ap {
+        return Err(RequestError::malformed(
+            "only cp keeps a history, because ap has no order of grants: watch the name instead",
+        ));
+    }
+    if request.service().lacks_version_4(request.caller(), options.deadline).await? {
+        return Err(RequestError::malformed(
+            "a history is kept from cluster version 4 on: run `quorate cluster upgrade`",
+        ));
+    }
+
+    let result = request.service().history(request.caller(), &name, &options).await?;
+    Ok(request.query_response_with(result, |history, _| ok_json(&HistoryBody::from(history))))
 }
 
 fn changed_route() -> Route {

@@ -17,8 +17,9 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, DiskStatus, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, Outcome,
-    Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
+    Action, DiskStatus, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name,
+    NameHistory, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token,
+    WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -200,6 +201,14 @@ impl Registry for CpSlot {
         options: &QueryOptions,
     ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         self.registry().map_err(QueryFailure)?.look_up(names, options).await
+    }
+
+    async fn history(
+        &self,
+        name: &Name,
+        options: &QueryOptions,
+    ) -> Result<Reply<NameHistory>, QueryFailure> {
+        self.registry().map_err(QueryFailure)?.history(name, options).await
     }
 
     async fn batch(

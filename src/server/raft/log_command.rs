@@ -44,6 +44,8 @@ pub struct Write {
     pub guards: Option<Vec<Guard>>,
     /// The credential whose leases the write may use, or `None` if it may use any lease.
     pub by: Option<CredentialName>,
+    /// The sender of a write that may end a grant, for the history of its name (protocol C23).
+    pub author: Option<Author>,
     /// The epoch that orders the write after the abandoned attempts of its client (protocol C6).
     pub epoch: Option<LeaseEpoch>,
     /// The revision from which the table continues, if it has never changed (protocol C11).
@@ -57,6 +59,13 @@ pub struct Write {
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
     /// (protocol H11). Only old log entries have this rule.
     pub detaches_members: bool,
+}
+
+/// The client that has sent a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Author {
+    /// `None` if the server needs no credentials.
+    pub credential: Option<CredentialName>,
 }
 
 impl Write {
@@ -98,6 +107,7 @@ impl LogCommand {
             | [
                 Write {
                     guards: None,
+                    author: None,
                     epoch: None,
                     first_revision: None,
                     keeps_metadata: false,

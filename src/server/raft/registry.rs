@@ -21,9 +21,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, Entry, FailureReason, Holder,
-    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
-    Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
+    Action, BATCH_LEN_MAX, Command, Condition, Consistency, DeleteOutcome, Entry, FailureReason,
+    Holder, KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position,
+    Provenance, Query, QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -44,7 +44,7 @@ use super::storage::log::store::LogStore;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
-use crate::raft::log_command::{CommandResult, Write};
+use crate::raft::log_command::{Author, CommandResult, Write};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
     QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
@@ -203,6 +203,17 @@ impl Registry for RaftRegistry {
         Ok(Reply { value, revision: Revision::Cp(state.table.revision()), provenance })
     }
 
+    async fn history(
+        &self,
+        name: &Name,
+        options: &QueryOptions,
+    ) -> Result<Reply<NameHistory>, QueryFailure> {
+        let provenance = self.prepare_read(options).await?;
+        let table = &self.view.now().table;
+        let revision = Revision::Cp(table.revision());
+        Ok(Reply { value: table.history(name), revision, provenance })
+    }
+
     async fn batch(
         &self,
         actions: Vec<Action>,
@@ -302,13 +313,17 @@ impl RaftRegistry {
         let may_be_first = self.counts_from_clock && self.view.now().table.revision() == 0;
         let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
 
+        // Before the upgrade, neither a queue nor a history exists, as on the servers of version 3.
+        let has_version_4 = self.view.cluster_version() >= v4::VERSION;
+        let needs_author = has_version_4 && write.commands.iter().any(may_end_name);
+
         Write {
+            author: needs_author.then(|| Author { credential: options.author.clone() }),
             guards: options.guards.clone(),
             first_revision,
             defers_release,
             keeps_metadata: options.keeps_metadata,
-            // Before the upgrade, the request is ignored, as it is by the servers of version 3.
-            waits: options.waits && self.view.cluster_version() >= v4::VERSION,
+            waits: options.waits && has_version_4,
             ..write
         }
     }
@@ -540,6 +555,16 @@ impl RaftRegistry {
         let mut resources = self.leader.resources_in_use();
         resources.push(("requests and permits of the forwarder", self.router.queued()));
         resources
+    }
+}
+
+fn may_end_name(command: &Command) -> bool {
+    match &command.action {
+        Action::Unregister { .. } | Action::RevokeLease { .. } => true,
+        Action::Register { condition, .. } => {
+            !matches!(condition, Condition::Free | Condition::Absent)
+        }
+        Action::Join { .. } | Action::Leave { .. } | Action::CreateLease { .. } => false,
     }
 }
 

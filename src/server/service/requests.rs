@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use quorate_api::{
     Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name,
-    Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
+    NameHistory, Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision,
+    WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -87,6 +88,7 @@ impl WriteOptions {
             acks,
             reserves,
             by,
+            author: caller.name(),
             epoch,
             guards,
             keeps_metadata,
@@ -270,6 +272,21 @@ impl Service {
         let reading = self.registry(mode).look_up(names, options);
         let reading = by_deadline(options.deadline, on_timeout, reading);
         Ok(self.meter().queries.of(mode).time(reading).await)
+    }
+
+    /// Returns the history of a name in `cp`.
+    pub async fn history(
+        &self,
+        caller: &Principal,
+        name: &Name,
+        options: &QueryOptions,
+    ) -> Result<Result<Reply<NameHistory>, QueryFailure>, Forbidden> {
+        caller.check_read(name.as_str())?;
+
+        let on_timeout = QueryFailure(FailureReason::Timeout);
+        let reading = self.registry(Mode::Cp).history(name, options);
+        let reading = by_deadline(options.deadline, on_timeout, reading);
+        Ok(self.meter().queries.of(Mode::Cp).time(reading).await)
     }
 
     /// Opens a watch. Exact names and groups must be readable by the client, while results for

@@ -103,7 +103,7 @@ fn convert_change(change: &Change) -> WatchedChange {
             entry_change(ChangeKind::Granted, entry)
         }
         Change::Updated { entry, .. } => entry_change(ChangeKind::Updated, entry),
-        Change::Ended { entry, reason } | Change::Left { entry, reason } => {
+        Change::Ended { entry, reason, .. } | Change::Left { entry, reason } => {
             entry_change(convert_end_reason(reason), entry)
         }
         Change::LeaseExpired { lease } => WatchedChange {

@@ -70,8 +70,12 @@ async fn a_stream_has_the_events_of_the_registry() {
                 revision: Revision::Cp(4),
                 changes: vec![
                     Change::LeaseExpired { lease: "l".parse().unwrap() },
-                    Change::Ended { entry: entry("c", 3), reason: EndReason::LeaseExpired },
-                    Change::Ended { entry: entry("d", 3), reason: conflict },
+                    Change::Ended {
+                        entry: entry("c", 3),
+                        reason: EndReason::LeaseExpired,
+                        cause: None,
+                    },
+                    Change::Ended { entry: entry("d", 3), reason: conflict, cause: None },
                 ],
             })),
             Some(4),

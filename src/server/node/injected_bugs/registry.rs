@@ -23,8 +23,8 @@ use async_trait::async_trait;
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, Condition, Consistency, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
-    Name, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision,
-    TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
+    Name, NameHistory, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply,
+    Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
 };
 use tokio::time::{Instant, timeout};
 
@@ -290,6 +290,14 @@ impl Registry for BuggyRegistry {
             self.corrupt_token(&mut entry.token);
         }
         Ok(reply)
+    }
+
+    async fn history(
+        &self,
+        name: &Name,
+        options: &QueryOptions,
+    ) -> Result<Reply<NameHistory>, QueryFailure> {
+        self.inner.history(name, options).await
     }
 
     async fn batch(

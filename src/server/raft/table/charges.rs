@@ -132,7 +132,7 @@ impl Table {
             }
             Change::Joined { entry } => (None, Some(entry)),
             // `Given` means that a client has deleted this one entry.
-            Change::Ended { entry, reason: EndReason::Given }
+            Change::Ended { entry, reason: EndReason::Given, .. }
             | Change::Left { entry, reason: EndReason::Given } => (Some(entry), None),
             // For any other reason, the entry's charge was removed together with its lease.
             Change::Ended { .. } | Change::Left { .. } => (None, None),

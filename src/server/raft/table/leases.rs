@@ -75,8 +75,8 @@ pub struct Lease {
     pub entries: u64,
     /// The digest of those entries' fencing tokens.
     pub digest: TokenDigest,
-    /// The highest epoch of any write under the lease (protocol C6).
-    pub epoch: u64,
+    /// The highest epoch of any write under the lease (protocol C6), if any has had one.
+    pub epoch: Option<u64>,
 }
 
 impl Lease {
@@ -311,11 +311,10 @@ impl Leases {
         if !lease.may_change(by) {
             return Err(Rejection::LeaseForeign);
         }
-        if write.epoch < lease.epoch {
-            return Err(Rejection::EpochStale { epoch: lease.epoch });
-        }
-        if write.epoch > lease.epoch {
-            self.live.insert(&write.lease, &Lease { epoch: write.epoch, ..lease });
+        match lease.epoch {
+            Some(epoch) if epoch > write.epoch => return Err(Rejection::EpochStale { epoch }),
+            Some(epoch) if epoch == write.epoch => {}
+            _ => _ = self.live.insert(&write.lease, &Lease { epoch: Some(write.epoch), ..lease }),
         }
         Ok(())
     }
@@ -373,7 +372,7 @@ impl Leases {
         }
 
         let digest = TokenDigest::default();
-        let lease = Lease { number, ttl_ms, credential, entries: 0, digest, epoch: 0 };
+        let lease = Lease { number, ttl_ms, credential, entries: 0, digest, epoch: None };
         self.ids.insert(&number, &id);
         self.live.insert(&id, &lease);
         debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");

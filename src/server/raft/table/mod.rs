@@ -22,6 +22,7 @@
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
 //! - [`queues`]: waiting for a name
 //! - [`guards`]: writes that are applied as a whole, or not at all
+//! - [`history`]: who has held a name, and why that ended
 //! - [`charges`]: how much memory each credential uses
 //! - [`queries`]: read-only queries
 //! - [`sections`]: the table as plain rows, for snapshots
@@ -30,6 +31,7 @@
 mod charges;
 mod groups;
 mod guards;
+mod history;
 mod lease_commands;
 mod leases;
 mod names;
@@ -46,6 +48,7 @@ use std::sync::Arc;
 
 use charges::{Charges, with_overhead};
 use groups::Groups;
+use history::{History, Origin};
 use lease_commands::Release;
 use leases::Leases;
 use packed::PackedMap;
@@ -60,6 +63,7 @@ use super::log_command::{CommandResult, LogCommand, Write};
 use crate::credentials::ClusterCredentials;
 
 pub use charges::{GROWTH_FACTOR_MAX, WaiterSizes};
+pub use history::EndRecord;
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
 pub use queues::{Turn, Waiter};
 pub use sections::{Row, Section, TableBuilder};
@@ -88,7 +92,7 @@ const CHECKED_LEN_MAX: usize = 512;
 ///   fencing token. Otherwise a name would outlive its holder, or be deleted with another holder's
 ///   lease.
 /// - A group exists only while it has members.
-/// - The invariants of [`Leases`], [`Queues`] and [`Charges`] hold.
+/// - The invariants of [`Leases`], [`Queues`], [`History`] and [`Charges`] hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     /// The revision of the last change, or 0 before the first.
@@ -97,6 +101,7 @@ pub struct Table {
     groups: Groups,
     leases: Leases,
     queues: Queues,
+    history: History,
     /// The memory use of each credential, which is derived from the other fields.
     charges: Charges,
     /// They have limits of their own, so a full table admits a revocation. Their changes add no
@@ -237,6 +242,9 @@ impl Table {
                 for number in leases {
                     self.expire(*number, events);
                 }
+                if let Some(at) = at {
+                    self.record_ends(change_sets_before, &Origin::expiry(*at), events);
+                }
                 self.serve_queues(change_sets_before, *at, events);
             }
             LogCommand::Release { lease, entries_max, at } => {
@@ -287,6 +295,7 @@ impl Table {
     ) {
         for command in &write.commands {
             let change_sets_before = events.change_sets.len();
+            let origin = self.origin(write, &command.action, command.at);
             let outcome = match (fenced, &command.action) {
                 // Deleting what has gone with its lease still succeeds, and changes nothing.
                 (Some(Rejection::LeaseExpired), Action::RevokeLease { .. }) => {
@@ -310,6 +319,9 @@ impl Table {
                     Err(rejection) => Outcome::Rejected(rejection),
                 },
             };
+            if let Some(origin) = origin {
+                self.record_ends(change_sets_before, &origin, events);
+            }
             self.serve_queues(change_sets_before, Some(command.at), events);
             results.push(CommandResult { outcome, revision: self.revision });
         }
@@ -440,7 +452,7 @@ impl Table {
         // The full check reads every row. To keep log commands cheap, it skips large tables, and
         // checks a small table of n rows only about every n revisions.
         let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
-        let len = len + self.queues.waiters.len();
+        let len = len + self.queues.waiters.len() + self.history.records.len();
         let period = len.next_power_of_two() as u64;
         let is_due = revision_before / period != self.revision / period;
         if len <= CHECKED_LEN_MAX && is_due {
@@ -469,6 +481,7 @@ impl Table {
         self.leases.check(self.revision)?;
         self.check_grants()?;
         self.check_queues()?;
+        self.check_history()?;
 
         if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
             return Err("a group has no members");

@@ -233,7 +233,7 @@ impl Table {
         let (owner, grant) = self.names.remove(name)?;
         self.leases.unbind(&grant, Key::Name(name.clone()));
         let entry = grant.entry(Holder::Owner(name.clone(), owner));
-        Some(Change::Ended { entry, reason })
+        Some(Change::Ended { entry, reason, cause: None })
     }
 
     /// Stores a grant, and moves the name from the previous grant's lease to the new one's. Returns

@@ -96,6 +96,14 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.range(Bound::Excluded(&key.to_bytes())).map(decode_entry)
     }
 
+    /// Returns the number of entries whose keys begin with `scope`, without decoding them.
+    pub fn count_within(&self, scope: &[u8]) -> usize {
+        self.rows
+            .range(Bound::Included(scope))
+            .take_while(|(key, _)| key.starts_with(scope))
+            .count()
+    }
+
     /// Returns the entries whose keys begin with `scope` and then the page's prefix, starting after
     /// the page's cursor. `scope` is empty for the whole map, or a [`group_prefix`] for one group.
     pub fn page(&self, scope: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
@@ -212,6 +220,23 @@ impl PackedKey for (Group, Member) {
         let member = parts.next().expect("a group and a member");
         (Group::committed(group), Member::committed(member))
     }
+}
+
+/// Keeps the rows of a name together, in the order of their numbers.
+impl PackedKey for (Name, u64) {
+    fn to_bytes(&self) -> Cow<'_, [u8]> {
+        [self.0.as_str().as_bytes(), &[0], &self.1.to_be_bytes()].concat().into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Self {
+        let (name, number) = bytes.split_at(bytes.len() - size_of::<u64>());
+        (Name::from_bytes(&name[..name.len() - 1]), u64::from_bytes(number))
+    }
+}
+
+/// Returns the prefix of the keys that consist of this name and a number.
+pub fn name_prefix(name: &Name) -> Vec<u8> {
+    [name.as_str().as_bytes(), &[0]].concat()
 }
 
 /// Returns the key prefix of a group's members. No identifier contains a zero byte.

@@ -93,18 +93,6 @@ impl PackedKey for WaiterKey {
     }
 }
 
-/// Keeps the waiters of a name together, in the order of their tickets.
-impl PackedKey for (Name, u64) {
-    fn to_bytes(&self) -> Cow<'_, [u8]> {
-        [self.0.as_str().as_bytes(), &[0], &self.1.to_be_bytes()].concat().into()
-    }
-
-    fn from_bytes(bytes: &[u8]) -> Self {
-        let (name, ticket) = bytes.split_at(bytes.len() - size_of::<u64>());
-        (Name::from_bytes(&name[..name.len() - 1]), u64::from_bytes(ticket))
-    }
-}
-
 impl Queues {
     /// Indexes the waiters of a snapshot. They need not be valid.
     pub fn new(waiters: PackedMap<(Name, u64), Waiter>, leases: &Leases) -> Self {
@@ -298,7 +286,7 @@ impl Table {
 
         let lease = self.leases.get(id)?;
         let is_recorded = |LeaseEpoch { incarnation, epoch, .. }: &LeaseEpoch| {
-            lease.number <= *incarnation && lease.epoch == *epoch
+            lease.number <= *incarnation && lease.epoch == Some(*epoch)
         };
         if !lease.may_change(write.by.as_ref()) || !write.epoch.as_ref().is_none_or(is_recorded) {
             return None;

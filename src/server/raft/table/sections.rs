@@ -1,7 +1,7 @@
 //! The table as plain rows, from which the formats write a snapshot, and build a table again.
 //!
-//! Each map of the table is a *section*. The sizes of the groups, the index of the waiters and the
-//! charges have no rows, because they are recomputed.
+//! Each map of the table is a *section*. The sizes of the groups, the indexes of the waiters and of
+//! the history, and the charges have no rows, because they are recomputed.
 
 use std::io;
 
@@ -9,6 +9,7 @@ use quorate_api::{Group, LeaseId, Member, Name, Owner};
 
 use super::charges::Charges;
 use super::groups::Groups;
+use super::history::{EndRecord, History};
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
 use super::packed::PackedBuilder;
 use super::queues::{Queues, Waiter};
@@ -28,10 +29,11 @@ pub enum Section {
     EndedAt,
     Ending,
     Waiters,
+    History,
 }
 
 impl Section {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Names,
         Self::Members,
         Self::Leases,
@@ -42,6 +44,7 @@ impl Section {
         Self::EndedAt,
         Self::Ending,
         Self::Waiters,
+        Self::History,
     ];
 }
 
@@ -65,6 +68,8 @@ pub enum Row {
     Ending(u64, LeaseId, LeaseEnd),
     /// A name, and one of its waiters with its ticket.
     Waiter(Name, u64, Waiter),
+    /// A name, and one of its past grants with its fencing token.
+    Past(Name, u64, EndRecord),
 }
 
 impl Table {
@@ -97,6 +102,9 @@ impl Table {
                     .iter()
                     .map(|((name, ticket), it)| Row::Waiter(name, ticket, it)),
             ),
+            Section::History => Box::new(
+                self.history.records.iter().map(|((name, token), it)| Row::Past(name, token, it)),
+            ),
         }
     }
 
@@ -125,6 +133,7 @@ impl Table {
             Section::EndedAt => self.leases.ended_at.len(),
             Section::Ending => self.leases.ending.0.len(),
             Section::Waiters => self.queues.waiters.len(),
+            Section::History => self.history.records.len(),
         }
     }
 
@@ -151,6 +160,7 @@ pub struct TableBuilder {
     ended_at: PackedBuilder<u64, LeaseId>,
     ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
     waiters: PackedBuilder<(Name, u64), Waiter>,
+    history: PackedBuilder<(Name, u64), EndRecord>,
     pub credentials: ClusterCredentials,
 }
 
@@ -170,6 +180,7 @@ impl TableBuilder {
             Row::EndedAt(at, id) => self.ended_at.push(&at, &id),
             Row::Ending(number, id, end) => self.ending.push(&number, &(id, end)),
             Row::Waiter(name, ticket, waiter) => self.waiters.push(&(name, ticket), &waiter),
+            Row::Past(name, token, record) => self.history.push(&(name, token), &record),
         };
         if is_in_order { Ok(()) } else { Err(io::Error::other("a row is out of order")) }
     }
@@ -213,6 +224,7 @@ impl TableBuilder {
             names: self.names.finish(),
             groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
             queues: Queues::new(self.waiters.finish(), &leases),
+            history: History::new(self.history.finish()),
             leases,
             charges: Charges::default(),
             credentials: self.credentials.into(),

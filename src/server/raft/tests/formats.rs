@@ -26,7 +26,7 @@ use crate::credentials::{CredentialEdit, IssuedToken, Rights, TokenHash};
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::formats::v3::types::{Freeze, Frozen, Thaw};
 use crate::raft::formats::{v3, v4};
-use crate::raft::log_command::{CommandResult, LogCommand, Write};
+use crate::raft::log_command::{Author, CommandResult, LogCommand, Write};
 use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
@@ -295,6 +295,8 @@ fn steps_of_version_4_have_their_golden_bytes() {
         Guard::Revision(text("b"), Revision::Cp(300)),
         Guard::Absent(text("c")),
     ]);
+    let author = Some(Author { credential: Some(text("team")) });
+    steps.push(("a write with its author", Write { author, ..waiter.clone() }.into()));
     steps.push(("a write with guards", Write { guards, ..waiter.clone() }.into()));
     let at = Some(UnixMillis(1_700_000_000_000));
     steps.push(("an expiry with its time", LogCommand::Expire { leases: vec![5], at }));

@@ -86,6 +86,7 @@ fn freeze_write(write: Write) -> LogCommandV3 {
     let Write {
         commands,
         guards,
+        author,
         by,
         epoch,
         first_revision,
@@ -95,8 +96,8 @@ fn freeze_write(write: Write) -> LogCommandV3 {
         detaches_members,
     } = write;
     debug_assert_eq!(
-        (guards, epoch, first_revision, keeps_metadata, waits),
-        (None, None, None, false, false),
+        (guards, author, epoch, first_revision, keeps_metadata, waits),
+        (None, None, None, None, false, false),
         "these fields need version 4"
     );
 

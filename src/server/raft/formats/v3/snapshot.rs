@@ -62,7 +62,7 @@ pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result
                 Row::Ending(number, id, end) => {
                     put(output, (number, id, Freeze(&EndReason::from(*end))))?
                 }
-                Row::Waiter(..) => unreachable!("version 3 has no section of waiters"),
+                Row::Waiter(..) | Row::Past(..) => unreachable!("version 3 has no such section"),
             }
         }
     }
@@ -110,7 +110,9 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
                     }
                     _ => return Err(io::Error::other("a lease has ended for an unknown reason")),
                 },
-                Section::Waiters => unreachable!("version 3 has no section of waiters"),
+                Section::Waiters | Section::History => {
+                    unreachable!("version 3 has no such section")
+                }
             };
             table.push(row)?;
         }

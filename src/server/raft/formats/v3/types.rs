@@ -347,7 +347,7 @@ struct LeaseV3 {
     entries: u64,
     digest: TokenDigest,
     #[serde(skip)]
-    epoch: u64,
+    epoch: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::formats::Damage;
-use crate::raft::log_command::{LogCommand, Write};
+use crate::raft::log_command::{Author, LogCommand, Write};
 
 /// The first byte of a log command.
 pub const FORMAT: u8 = 5;
@@ -75,6 +75,9 @@ enum LogRecord<'a> {
         waits: Option<bool>,
         #[b(7)]
         guards: Option<Vec<GuardRecord<'a>>>,
+        /// The author's credential, which is empty if it has none.
+        #[b(8)]
+        author: Option<&'a str>,
     },
     #[n(1)]
     Expire {
@@ -236,6 +239,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
     let Write {
         commands,
         guards,
+        author,
         by,
         epoch,
         first_revision,
@@ -258,6 +262,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         first_revision: *first_revision,
         keeps_metadata: keeps_metadata.then_some(true),
         waits: waits.then_some(true),
+        author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
         guards: guards.as_ref().map(|guards| guards.iter().map(GuardRecord::from).collect()),
     }
 }
@@ -294,7 +299,9 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 keeps_metadata,
                 waits,
                 guards,
+                author,
             } => writes.push(Write {
+                author: author.map(author_of).transpose()?,
                 guards: guards
                     .map(|it| it.into_iter().map(Guard::try_from).collect())
                     .transpose()?,
@@ -323,6 +330,11 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
         }
     }
     Ok(LogCommand::Writes(writes))
+}
+
+fn author_of(credential: &str) -> Result<Author, Damage> {
+    let credential = if credential.is_empty() { None } else { Some(text(credential)?) };
+    Ok(Author { credential })
 }
 
 /// Returns whether both are single commands of the same version.

@@ -4,7 +4,7 @@
 use std::io;
 
 use minicbor::{Decode, Decoder, Encode};
-use quorate_api::UnixMillis;
+use quorate_api::{EndKind, PastReason, UnixMillis};
 
 use super::credentials::EditRecord;
 use super::{append, meta_of, meta_text, optional_text, text};
@@ -12,7 +12,9 @@ use crate::credentials::CredentialEdit;
 use crate::raft::formats::Damage;
 use crate::raft::formats::pieces::{PieceReader, PieceWriter};
 use crate::raft::storage::snapshot_format::SnapshotContent;
-use crate::raft::table::{Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder, Waiter};
+use crate::raft::table::{
+    EndRecord, Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder, Waiter,
+};
 use crate::raft::types::RemovedNodes;
 
 /// The first byte of a snapshot.
@@ -61,7 +63,7 @@ enum RowRecord<'a> {
         #[n(4)]
         digest: u64,
         #[n(5)]
-        epoch: u64,
+        epoch: Option<u64>,
         #[b(6)]
         credential: Option<&'a str>,
     },
@@ -130,7 +132,39 @@ enum RowRecord<'a> {
         #[b(6)]
         meta: Option<&'a str>,
     },
+    #[n(12)]
+    Past {
+        #[b(0)]
+        name: &'a str,
+        #[n(1)]
+        token: u64,
+        #[b(2)]
+        owner: &'a str,
+        #[n(3)]
+        since: u64,
+        #[n(4)]
+        until: u64,
+        #[n(5)]
+        revision: u64,
+        /// The position in [`PAST_REASONS`].
+        #[n(6)]
+        reason: usize,
+        /// The position in [`END_KINDS`].
+        #[n(7)]
+        kind: usize,
+        #[b(8)]
+        credential: Option<&'a str>,
+    },
 }
+
+/// The values that a record stores by their positions, which must never change.
+const PAST_REASONS: [PastReason; 4] = [
+    PastReason::Unregistered,
+    PastReason::LeaseRevoked,
+    PastReason::LeaseExpired,
+    PastReason::Replaced,
+];
+const END_KINDS: [EndKind; 3] = [EndKind::Release, EndKind::Expiry, EndKind::Intervention];
 
 #[derive(Encode, Decode)]
 struct GrantRecord<'a> {
@@ -240,6 +274,17 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
                 since: since.0,
                 meta: meta_text(meta),
             },
+            Row::Past(name, token, record) => Self::Past {
+                name: name.as_str(),
+                token: *token,
+                owner: record.owner.as_str(),
+                since: record.since.0,
+                until: record.until.0,
+                revision: record.revision,
+                reason: PAST_REASONS.iter().position(|it| *it == record.reason).expect("listed"),
+                kind: END_KINDS.iter().position(|it| *it == record.kind).expect("listed"),
+                credential: record.credential.as_ref().map(|credential| credential.as_str()),
+            },
         }
     }
 }
@@ -285,6 +330,29 @@ impl TryFrom<RowRecord<'_>> for Item {
                     since: UnixMillis(since),
                 };
                 Row::Waiter(text(name)?, ticket, waiter)
+            }
+            RowRecord::Past {
+                name,
+                token,
+                owner,
+                since,
+                until,
+                revision,
+                reason,
+                kind,
+                credential,
+            } => {
+                let unknown = || Damage("a grant has ended for an unknown reason".to_owned());
+                let record = EndRecord {
+                    owner: text(owner)?,
+                    since: UnixMillis(since),
+                    until: UnixMillis(until),
+                    revision,
+                    reason: *PAST_REASONS.get(reason).ok_or_else(unknown)?,
+                    kind: *END_KINDS.get(kind).ok_or_else(unknown)?,
+                    credential: optional_text(credential)?,
+                };
+                Row::Past(text(name)?, token, record)
             }
         };
         Ok(Self::Row(row))

@@ -95,7 +95,7 @@ fn apply(
             (previous.as_deref(), Some(entry))
         }
         Change::Joined { entry } => (None, Some(entry)),
-        Change::Ended { entry, reason } | Change::Left { entry, reason } => {
+        Change::Ended { entry, reason, .. } | Change::Left { entry, reason } => {
             ensure!(fits(at, entry, reason), "gives the wrong reason in {change:?} (protocol A10)");
             (Some(entry), None)
         }

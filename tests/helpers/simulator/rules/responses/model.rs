@@ -473,7 +473,7 @@ impl Model {
 
 fn deletion(entry: Entry, reason: EndReason) -> Change {
     match entry.holder {
-        Holder::Owner(..) => Change::Ended { entry, reason },
+        Holder::Owner(..) => Change::Ended { entry, reason, cause: None },
         Holder::Member(..) => Change::Left { entry, reason },
     }
 }

@@ -57,7 +57,7 @@ impl OpenWatch {
                 self.check_nothing_skipped(model, request, revision - 1)?;
                 let expected = selected(request, model.changes(revision));
                 let of_entries = set.changes.iter().filter(|change| change.entry().is_some());
-                let sent = of_entries.map(without_previous_metadata);
+                let sent = of_entries.map(as_in_model);
                 ensure!(
                     sent.eq(expected.clone()),
                     "the true changes are {expected:?} (protocol C1)"
@@ -120,9 +120,11 @@ fn selected(request: &Request, changes: &[Change]) -> Vec<Change> {
     changes.iter().filter(is_selected).cloned().collect()
 }
 
-fn without_previous_metadata(change: &Change) -> Change {
+/// Removes the parts of a change that the model does not have.
+fn as_in_model(change: &Change) -> Change {
     match change.clone() {
         Change::Updated { entry, .. } => Change::Updated { entry, previous: None },
+        Change::Ended { entry, reason, .. } => Change::Ended { entry, reason, cause: None },
         other => other,
     }
 }

@@ -55,6 +55,7 @@ impl Feature {
         let mut features = Vec::new();
         for (path, methods) in DESCRIPTION["paths"].as_object().unwrap() {
             let has_mode = path.contains("{mode}") || path.contains("/ap/") == (mode == Mode::Ap);
+            let has_mode = has_mode && (mode == Mode::Cp || !path.ends_with("/history"));
             if !has_mode || LEFT_OUT.iter().any(|prefix| path.starts_with(prefix)) {
                 continue;
             }

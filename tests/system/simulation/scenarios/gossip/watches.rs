@@ -471,7 +471,11 @@ fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
         }
         let expected = [
             Change::Registered { entry: loser.clone(), previous: None },
-            Change::Ended { entry: loser, reason: EndReason::Conflict { winner: winner.token } },
+            Change::Ended {
+                entry: loser,
+                reason: EndReason::Conflict { winner: winner.token },
+                cause: None,
+            },
             Change::Registered { entry: winner, previous: None },
             Change::Conflict {
                 record: cluster.nodes[&2].gossip.conflicts(None, 10).unwrap().remove(0),

@@ -1,0 +1,87 @@
+//! The history of a name in `cp`: who has held it under a lease, and why that ended (protocol C23).
+//!
+//! The command that deletes a grant does not tell the whole story. A holder that exits and an
+//! operator who removes it both revoke a lease, for example. An [`EndKind`] therefore says who
+//! has ended the grant, and a [`PastReason`] by which command.
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Entry, UnixMillis};
+use super::event::EndReason;
+use super::ident::{CredentialName, Owner};
+use super::token::Token;
+
+/// The current entry of a name, and its latest grants that had a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NameHistory {
+    /// The grants that have ended, oldest first.
+    pub past: Vec<PastGrant>,
+    /// The entry, unless the name is free.
+    pub current: Option<Entry>,
+}
+
+/// A grant of a name that has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PastGrant {
+    /// The owner that held the name.
+    pub owner: Owner,
+    /// The fencing token of the grant.
+    pub token: Token,
+    /// The time of the grant, by the clock of a server.
+    pub since: UnixMillis,
+    /// The time at which the grant ended, by the clock of a server, which may be another one.
+    pub until: UnixMillis,
+    /// The way in which the grant ended.
+    pub reason: PastReason,
+    /// The party that ended the grant.
+    pub cause: EndCause,
+}
+
+/// The party that has ended a leased grant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndCause {
+    /// The holder, the lease's timer, or another client.
+    pub kind: EndKind,
+    /// The credential of the request, unless the lease expired or the servers need no credentials.
+    pub credential: Option<CredentialName>,
+}
+
+/// The kinds of party that can end a leased grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum EndKind {
+    /// The holder gave the name up, or handed it over.
+    Release,
+    /// The holder stopped renewing its lease.
+    Expiry,
+    /// Another client deleted the name, took it over, or revoked its lease.
+    Intervention,
+}
+
+/// The ways in which a leased grant can end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum PastReason {
+    /// The name was deleted.
+    Unregistered,
+    /// The lease was revoked.
+    LeaseRevoked,
+    /// The lease expired.
+    LeaseExpired,
+    /// A takeover or a handover created another grant.
+    Replaced,
+}
+
+impl PastReason {
+    /// Returns the reason of a deletion that a watch reports. A conflict exists only in `ap`.
+    pub fn of(reason: &EndReason) -> Option<Self> {
+        match reason {
+            EndReason::Given => Some(Self::Unregistered),
+            EndReason::LeaseRevoked => Some(Self::LeaseRevoked),
+            EndReason::LeaseExpired => Some(Self::LeaseExpired),
+            EndReason::Conflict { .. } => None,
+        }
+    }
+}
