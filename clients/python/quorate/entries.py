@@ -39,17 +39,19 @@ class Entry:
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Entry:
         """Parses an entry from its JSON form in the HTTP API."""
-        return cls(
-            name=body.get("name", ""),
-            owner=body.get("owner", ""),
-            group=body.get("group", ""),
-            member=body.get("member", ""),
-            meta=body["meta"],
-            lease=body["lease"],
-            token=read_token(body["token"]),
-            since=body["registered_at"] if "name" in body else body["joined_at"],
-            revision=body.get("revision", ""),
-        )
+        # The constructor of a frozen dataclass would take most of the time of a long list.
+        entry = object.__new__(cls)
+        fields = entry.__dict__
+        fields["name"] = body.get("name", "")
+        fields["owner"] = body.get("owner", "")
+        fields["group"] = body.get("group", "")
+        fields["member"] = body.get("member", "")
+        fields["meta"] = body["meta"]
+        fields["lease"] = body["lease"]
+        fields["token"] = read_token(body["token"])
+        fields["since"] = body["registered_at"] if "name" in body else body["joined_at"]
+        fields["revision"] = body.get("revision", "")
+        return entry
 
     def __repr__(self) -> str:
         key, holder = (self.name, self.owner) if self.name else (self.group, self.member)
