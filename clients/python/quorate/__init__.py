@@ -12,7 +12,7 @@ Inside the package, each of these layers imports only the ones below it:
 - `client`: the entry point.
 - `recipes`: elections, groups, semaphores, shards and shared configuration.
 - `leases` and `watches`: holding entries, and following their changes.
-- `listing`: lists of entries, read page by page.
+- `batching` and `listing`: several calls in one request, and lists that are read page by page.
 - `session`: the client as the layers above see it.
 - `transport` and `aio`: requests with failover, and support for asyncio.
 - `runtime`: threads, timers and signals.

@@ -12,8 +12,9 @@ from collections.abc import Iterable
 from typing import Callable
 
 from . import aio
+from .batching import DELETIONS, LOOKUPS, REGISTRATIONS, Batcher, look_up_each
 from .encoding import segment
-from .entries import Entry, Meta, Token, member_path, name_path
+from .entries import Entry, Meta, Token, check_not_empty, member_path, name_path
 from .errors import LeaseLost
 from .leases import ending
 from .leases.block import InterruptedBlocks, acquire_or_release
@@ -25,11 +26,12 @@ from .recipes.election import Election
 from .recipes.group import Group
 from .recipes.semaphore import Semaphore
 from .recipes.shards.shards import RunningWorkers, Shards
+from .runtime.steps import Steps, run
 from .session import Session
 from .transport.access import TlsFiles, check_paths, complete_urls, header_source
 from .transport.connection import Origin
 from .transport.endpoints import Endpoints
-from .transport.request import register_without_lease
+from .transport.request import register_command, register_request
 from .transport.response import Health
 from .watches.stream import Filters
 from .watches.view import View
@@ -156,10 +158,10 @@ class Client(Session):
         With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
         """
-        request = register_without_lease(
+        command = register_command(
             name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
         )
-        return self.call(request, Entry.read, timeout)
+        return self.call(register_request(command), Entry.read, timeout)
 
     async def register_async(
         self,
@@ -173,10 +175,15 @@ class Client(Session):
         timeout: float | None = None,
     ) -> Entry:
         """Like `register`, for asyncio. After a cancellation, the outcome is unknown."""
-        request = register_without_lease(
+        command = register_command(
             name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
         )
-        return (await self._run_async(self.call_steps(request, Entry.read, timeout))).get()
+
+        def alone(left: float) -> Steps[Entry]:
+            return (yield from self.call_steps(register_request(command), Entry.read, left)).get()
+
+        item = {"register": command}
+        return await self._shared(Batcher).call(self, REGISTRATIONS, item, alone, timeout, name)
 
     def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
         """Returns the entry of a name, if it has an owner."""
@@ -184,7 +191,25 @@ class Client(Session):
 
     async def whereis_async(self, name: str, *, timeout: float | None = None) -> Entry | None:
         """Like `whereis`, for asyncio."""
-        return await self._run_async(self.get_steps(name_path(name), timeout))
+        check_not_empty("a name", name)
+
+        def alone(left: float) -> Steps[Entry | None]:
+            return self.get_steps(name_path(name), left)
+
+        return await self._shared(Batcher).call(self, LOOKUPS, name, alone, timeout)
+
+    def whereis_each(
+        self, names: Iterable[str], *, timeout: float | None = None
+    ) -> list[Entry | None]:
+        """Returns what `whereis` would for each name, in order, with one request for 1,000 names.
+        Raises the error of the first name that cannot be read. The result is not a snapshot."""
+        return run(look_up_each(self, _as_list(names), self._limit(timeout)))
+
+    async def whereis_each_async(
+        self, names: Iterable[str], *, timeout: float | None = None
+    ) -> list[Entry | None]:
+        """Like `whereis_each`, for asyncio."""
+        return await self._run_async(look_up_each(self, _as_list(names), self._limit(timeout)))
 
     def unregister(self, name: str, token: Token) -> bool:
         """Deletes the registration with this fencing token, and never a later registration.
@@ -196,7 +221,8 @@ class Client(Session):
 
     async def unregister_async(self, name: str, token: Token) -> bool:
         """Like `unregister`, for asyncio. After a cancellation, the outcome is unknown."""
-        return await self._release_async(name_path(name), token)
+        item = {"unregister": {"name": name, "token": str(token)}}
+        return await self._release_async(name_path(name), token, item)
 
     def leave(self, group: str, member: str, token: Token) -> bool:
         """Deletes the membership with this fencing token, as `unregister` does for a name."""
@@ -204,17 +230,19 @@ class Client(Session):
 
     async def leave_async(self, group: str, member: str, token: Token) -> bool:
         """Like `leave`, for asyncio. After a cancellation, the outcome is unknown."""
-        return await self._release_async(member_path(group, member), token)
+        item = {"leave": {"group": group, "member": member, "token": str(token)}}
+        return await self._release_async(member_path(group, member), token, item)
 
     def _release(self, path: str, token: Token) -> bool:
         delete = self._take_from_lease(path, token)
         return delete() if delete else self.end(path, token)
 
-    async def _release_async(self, path: str, token: Token) -> bool:
+    async def _release_async(self, path: str, token: Token, item: object) -> bool:
         # This deletion has to outlast a cancellation, or the lease would keep the entry alive.
         if delete := self._take_from_lease(path, token):
             return await aio.in_thread("release", delete)
-        return await self._run_async(self.end_steps(path, token))
+        alone = functools.partial(self.end_steps, path, token)
+        return await self._shared(Batcher).call(self, DELETIONS, item, alone, None, path)
 
     def _take_from_lease(self, path: str, token: Token) -> Callable[[], bool] | None:
         """If one of our leases holds the entry, keeps it from restoring the entry, and returns the
@@ -332,8 +360,10 @@ def _filters(
 
     filters = []
     for key, texts in selections.items():
-        # A single string counts as one item, and not as a sequence of characters.
-        if isinstance(texts, str):
-            texts = [texts]
-        filters += [(key, text) for text in texts]
+        filters += [(key, text) for text in _as_list(texts)]
     return filters
+
+
+def _as_list(texts: Iterable[str]) -> list[str]:
+    # A single string counts as one item, and not as a sequence of characters.
+    return [texts] if isinstance(texts, str) else list(texts)

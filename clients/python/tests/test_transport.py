@@ -196,6 +196,7 @@ class AwaitedTransportTest(TransportTest):
             self.assertTrue(asyncio.run(call_impatiently(lambda: call(*arguments))), method)
 
     @mock.patch("quorate.aio.driver.CALLS_MAX", 2)
+    @mock.patch("quorate.batching.REQUESTS_MAX", 20)
     def test_further_calls_wait_for_a_turn_until_their_deadline_and_lose_none(self):
         may_respond = threading.Event()
         client = self.client(lambda connection: may_respond.wait(SOON) and GOOD(connection))

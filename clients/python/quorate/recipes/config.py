@@ -19,7 +19,7 @@ from ..errors import Error, Incompatible, NotApplied
 from ..runtime.background import log
 from ..runtime.steps import Steps, run, sleep
 from ..session import Session
-from ..transport.request import register_without_lease
+from ..transport.request import register_command, register_request
 from ..watches.view import View
 
 #: The first and the longest backoff between two attempts of an update, in seconds.
@@ -113,13 +113,14 @@ class Config:
         if time.monotonic() >= deadline:
             raise NotApplied("timed_out", "No time was left for the write.", retryable=True)
 
-        request = register_without_lease(
+        command = register_command(
             self.name,
             entry.owner if entry else "config",
             meta=value,
             if_match=entry.revision if entry else None,
             if_absent=not entry,
         )
+        request = register_request(command)
         reply = yield from self._client.call_steps(request, Entry.read, deadline - time.monotonic())
         return reply.get()
 

@@ -17,7 +17,7 @@ Choosing a server:
 - `hosts`: the addresses of a host name.
 - `backoff`: the pause between attempts.
 - `probe`: finds a responsive server after a timeout.
-- `search`: finds a better `ap` server than an unsure one.
+- `search`: finds a better `ap` server than an unsure one, and the leader in `cp`.
 - `endpoints`: all servers, in order of preference.
 
 One request to the cluster:

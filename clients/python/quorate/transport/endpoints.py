@@ -13,6 +13,7 @@ over the ranks, so a request goes through the servers in *rounds*, and tries eac
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import math
 import time
@@ -20,16 +21,19 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Callable
 
+from ..runtime import background
 from ..runtime.steps import Steps, wait_for
 from .connection import Origin
 from .endpoint import Endpoint
 from .hosts import Host
 from .probe import find_responsive
 from .response import Health
-from .search import SEARCH_TIMEOUT, SEARCH_WAIT_MAX, Search
+from .search import SEARCH_TIMEOUT, SEARCH_WAIT_MAX, Search, is_leader
 
 #: With at most this many seconds left, an attempt gets all of them, because half would not suffice.
 SPLIT_MIN = 0.2
+#: The seconds between a busy client's searches for the leader. A result is used for twice as long.
+LEADER_PERIOD = 2.0
 
 
 class Endpoints:
@@ -48,6 +52,9 @@ class Endpoints:
         self.needs_probes = False
         self._ranks = itertools.count(1)
         self._search: Search | None = None
+        #: The result of the last search for the leader, and the start of that search.
+        self._leader: Endpoint | None = None
+        self._leader_sought_at = -math.inf
 
     def __len__(self) -> int:
         return len(self.known())
@@ -56,11 +63,14 @@ class Endpoints:
         """Returns the endpoints of all hosts, in the configured order."""
         return [endpoint for host in self.hosts for endpoint in host.endpoints]
 
-    def pick(self, tries: Counter[Endpoint], deadline: float) -> Steps[Endpoint]:
+    def pick(
+        self, tries: Counter[Endpoint], deadline: float, prefers_leader: bool = False
+    ) -> Steps[Endpoint]:
         """Returns the endpoint to try next. This may have to wait for a DNS lookup."""
+        leader = self._recent_leader() if prefers_leader else None
 
-        def order(endpoint: Endpoint) -> tuple[int, int]:
-            return tries[endpoint], endpoint.rank
+        def order(endpoint: Endpoint) -> tuple[int, bool, int]:
+            return tries[endpoint], endpoint is not leader, endpoint.rank
 
         for host in self.hosts:
             host.refresh()
@@ -69,6 +79,26 @@ class Endpoints:
         host = min(self.hosts, key=lambda host: min(map(order, host.endpoints)))
         yield from host.wait(self.attempt_deadline(deadline))
         return min(host.endpoints, key=order)
+
+    def look_for_leader(self) -> None:
+        """Finds the leader in the background, unless that was done recently (protocol H13)."""
+        if time.monotonic() - self._leader_sought_at < LEADER_PERIOD or len(self) < 2:
+            return
+        self._leader = self._recent_leader()
+        self._leader_sought_at = time.monotonic()
+
+        def search() -> None:
+            # Usually the leader is the same as before, and the followers need not be asked.
+            known = sorted(self.known(), key=lambda each: (each is not self._leader, each.rank))
+            self._leader = next(filter(is_leader, known), None)
+
+        # If no thread can be started, the followers go on forwarding.
+        with contextlib.suppress(RuntimeError):
+            background.start("search", search)
+
+    def _recent_leader(self) -> Endpoint | None:
+        is_recent = time.monotonic() - self._leader_sought_at < 2 * LEADER_PERIOD
+        return self._leader if is_recent else None
 
     def rounds(self, tries: Counter[Endpoint]) -> int:
         """Returns the number of complete rounds that a request has made."""
@@ -92,6 +122,8 @@ class Endpoints:
     def mark_failed(self, endpoint: Endpoint) -> None:
         """Moves a server to the end of the order, and makes its DNS lookup due sooner."""
         endpoint.rank = next(self._ranks)
+        if endpoint is self._leader:
+            self._leader = None
         for host in self.hosts:
             host.has_failed |= host.origin is endpoint.origin
 

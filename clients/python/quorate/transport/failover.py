@@ -23,7 +23,7 @@ from .endpoint import Endpoint
 from .endpoints import Endpoints
 from .probe import PROBE_DELAY
 from .request import Request
-from .response import LOCAL_REJECTIONS, TITLES, combine, error_rank
+from .response import LOCAL_REJECTIONS, REJECTIONS_OF_ONE, TITLES, combine, error_rank
 
 
 class Attempts:
@@ -60,7 +60,8 @@ class Attempts:
             if self._begins_with_probes:
                 self._endpoints.needs_probes = False
 
-        return (yield from self._endpoints.pick(self._tries, self._deadline))
+        prefers_leader = self._request.is_shared
+        return (yield from self._endpoints.pick(self._tries, self._deadline, prefers_leader))
 
     def hedge_time(self) -> float:
         """Returns when to ask another server too, if the next attempt has no response by then."""
@@ -83,6 +84,10 @@ class Attempts:
     def retry_after(self, server: Endpoint, error: Error) -> float | None:
         """Records a failed attempt. Returns the backoff, or None if no attempt may follow."""
         self.record(server, error)
+        # The other calls need the time that is left.
+        if self._request.is_shared and error.code in REJECTIONS_OF_ONE:
+            return None
+
         self.agreement.record(server, error)
         self._tries[server] += 1
         self._needs_probes = error.code == "timed_out"

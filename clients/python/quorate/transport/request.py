@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import Any, Callable, NamedTuple
 from urllib.parse import parse_qs
 
-from ..entries import Meta, copy_meta, name_path
+from ..entries import Meta, check_not_empty, copy_meta, name_path
 from .fence import Fence
 
 EPOCH_HEADER = "Quorate-Epoch"
+WAIT_HEADER = "Quorate-Wait"
 #: The parameters and headers that make a registration conditional.
 CONDITIONS = {"token", "takeover", "If-Match", "If-None-Match"}
 
@@ -32,6 +33,20 @@ class Request(NamedTuple):
         return self.path.partition("?")[0]
 
     @property
+    def wait(self) -> float:
+        """The seconds for which a server may hold the request, in addition to its timeout."""
+        return int(self.headers.get(WAIT_HEADER, 0)) / 1000
+
+    @property
+    def is_read(self) -> bool:
+        return self.method == "GET" or self.path == "lookup"
+
+    @property
+    def is_shared(self) -> bool:
+        """True if the request carries several calls, each of which could also be sent alone."""
+        return self.path in ("lookup", "batch")
+
+    @property
     def is_keep_alive(self) -> bool:
         return self.method == "POST" and self.path.endswith("/keepalive")
 
@@ -41,7 +56,7 @@ class Request(NamedTuple):
         example, would undo a leave or restore old metadata, but an unused lease simply expires.
         """
         creates_fresh_lease = self.path == "leases" and "lease" not in (self.body or {})
-        return self.method == "GET" or self.is_keep_alive or creates_fresh_lease
+        return self.is_read or self.is_keep_alive or creates_fresh_lease
 
     @property
     def may_be_resent(self) -> bool:
@@ -49,6 +64,9 @@ class Request(NamedTuple):
         harmless at any later time. Every other request is sent once."""
         if self.is_hedged:
             return True
+        if self.path == "batch" and self.body:
+            # The client's other commands are deletions with a fencing token.
+            return not any("register" in command for command in self.body["commands"])
 
         query = parse_qs(self.path.partition("?")[2]) if "?" in self.path else {}
         if self.method == "DELETE":
@@ -74,7 +92,7 @@ class Request(NamedTuple):
 PLAIN_GET = Request("GET", "")
 
 
-def register_without_lease(
+def register_command(
     name: str,
     owner: str,
     meta: Meta | None,
@@ -82,14 +100,28 @@ def register_without_lease(
     takeover: bool = False,
     if_match: str | None = None,
     if_absent: bool = False,
-) -> Request:
-    """Returns the request of `Client.register`, which explains the options."""
-    path = name_path(name) + ("?takeover=true" if takeover else "")
-    body = {"owner": owner, "meta": copy_meta(meta)}
+) -> dict[str, Any]:
+    """Returns the fields of `Client.register`, which explains the options, as a batch has them."""
+    check_not_empty("a name", name)
+    command: dict[str, Any] = {"name": name, "owner": owner, "meta": copy_meta(meta)}
+    if takeover:
+        command["takeover"] = True
+    if if_match is not None:
+        # A batch would take a star for any revision.
+        command["if_match"] = '"*"' if if_match == "*" else str(if_match)
+    if if_absent:
+        command["if_none_match"] = "*"
+    return command
+
+
+def register_request(command: Mapping[str, Any]) -> Request:
+    """Returns the request for a `register_command` that is sent alone."""
+    path = name_path(command["name"]) + ("?takeover=true" if "takeover" in command else "")
+    body = {"owner": command["owner"], "meta": command["meta"]}
 
     headers = {}
-    if if_match is not None:
-        headers["If-Match"] = f'"{if_match}"'
-    if if_absent:
+    if "if_match" in command:
+        headers["If-Match"] = f'"{command["if_match"]}"'
+    if "if_none_match" in command:
         headers["If-None-Match"] = "*"
     return Request("PUT", path, body, headers)

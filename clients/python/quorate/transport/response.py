@@ -32,6 +32,8 @@ TITLES = {
 }
 #: The rejections that depend on one server's configuration, so that another server may accept.
 LOCAL_REJECTIONS = ("unauthorized", "forbidden", "unknown_host")
+#: The errors that are worth another attempt, but that a single call of a shared request can cause.
+REJECTIONS_OF_ONE = ("forbidden", "registry_full")
 #: The error codes which mean that a lease is not alive at a server.
 LEASE_GONE = ("lease_unknown", "lease_expired")
 #: The exceptions that parsing a malformed response can raise.
@@ -112,7 +114,7 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
     """Converts an error response to an exception."""
     # A server or a proxy sends these statuses before it knows the API, and so without JSON.
     if response.status in (414, 431):
-        kind = NoAnswer if request.method == "GET" else NotApplied
+        kind = NoAnswer if request.is_read else NotApplied
         title = "The URL or the headers are too long."
         return kind("too_large", title, "Use fewer or shorter names, or a prefix.", endpoint)
 
@@ -123,6 +125,10 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         current = Entry.read(body["current"]) if body.get("current") else None
         epoch = int(body["epoch"]) if body["code"] == "epoch_stale" else None
     except UNREADABLE:
+        # A proxy may pass on only the routes or the methods that it knows.
+        if request.path == "lookup" and response.status in (403, 404, 405):
+            return NoAnswer("no_such_route", "A proxy has rejected the route.", "", endpoint)
+
         # The response may come from a proxy, so it does not reveal the outcome.
         detail = f"status {response.status}: is this a Quorate server?"
         broken = TransportError("unreadable", detail, is_sent=True)
@@ -133,15 +139,16 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         stale.epoch = epoch
         return stale
 
-    # A rejection by the registry has a position, unlike an error such as `unauthorized`.
+    # A rejection by the registry has a position, unlike an error such as `unauthorized`. `queued`
+    # ends a request in the same way. Only recipes get it, and they repeat the request themselves.
     position = response.headers.get("quorate-revision")
-    if position and response.status < 500:
+    if (position and response.status < 500) or body["code"] == "queued":
         rejection = Refused(*description, retryable)
         rejection.current = current
         rejection.position = position
         return rejection
 
-    if request.method == "GET":
+    if request.is_read:
         return NoAnswer(*description, retryable)
     if body.get("outcome") == "not_applied":
         return NotApplied(*description, retryable)
@@ -154,7 +161,7 @@ def error_without_response(request: Request, broken: TransportError, endpoint: s
     description = (broken.code, TITLES[broken.code], broken.detail, endpoint)
     retryable = request.may_be_resent or not broken.is_sent
 
-    if request.method == "GET":
+    if request.is_read:
         return NoAnswer(*description, retryable)
     if broken.is_sent:
         return OutcomeUnknown(*description, retryable)

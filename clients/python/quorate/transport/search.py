@@ -1,8 +1,8 @@
-"""Searches for a better `ap` server when the current server responds, but is unsure (protocol H4).
+"""Searches for a better server than one that works: a sure one in `ap`, and the leader in `cp`.
 
 An `ap` server keeps responding while it is partitioned, so no error makes the client fail over. The
 client therefore asks all other servers for their health. It asks in parallel, because some of them
-may hang.
+may hang (protocol H4).
 """
 
 from __future__ import annotations
@@ -52,6 +52,17 @@ class Search:
         self._pending.discard(endpoint)
         if health is Health.SURE or not self._pending:
             self.ended.set()
+
+
+def is_leader(endpoint: Endpoint) -> bool:
+    """Asks for a read that a follower may not forward. Its redirect is not followed, because the
+    access token must go only to the configured servers."""
+    deadline = time.monotonic() + SEARCH_TIMEOUT
+    path = "/v1/cp/groups?limit=1&forward=redirect"
+    try:
+        return run(endpoint.send(PLAIN_GET, path, deadline, deadline)).status == 200
+    except TransportError:
+        return False
 
 
 def _read_health(endpoint: Endpoint) -> Health | None:

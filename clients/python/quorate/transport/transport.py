@@ -62,6 +62,10 @@ class Transport:
         """
         return self.call_timed(request, read, timeout).get()
 
+    def _limit(self, timeout: float | None) -> float:
+        """Returns the seconds that a call gets if its caller has passed this timeout."""
+        return self.timeout if timeout is None else min(self.timeout, timeout)
+
     def call_timed(
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Reply[T]:
@@ -72,13 +76,13 @@ class Transport:
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Steps[Reply[T]]:
         """The steps of `call_timed`, for either driver."""
-        timeout = min(self.timeout, math.inf if timeout is None else timeout)
+        timeout = self._limit(timeout)
         deadline = time.monotonic() + timeout
         try:
             # A write that begins just before its deadline would get an unknown outcome.
             yield Turn(deadline - timeout / 10)
         except NoTurn:
-            kind = NoAnswer if request.method == "GET" else NotApplied
+            kind = NoAnswer if request.is_read else NotApplied
             detail = "The request waited behind this client's other calls: make fewer at a time."
             raise kind("timed_out", TITLES["timed_out"], detail, retryable=True) from None
 
@@ -87,7 +91,7 @@ class Transport:
             return reply
 
         # A write is already applied, so only later requests benefit from a better server.
-        if request.method != "GET":
+        if not request.is_read:
             yield from self.endpoints.find_better(Health.UNSURE, timeout=0)
             return reply
 
@@ -193,7 +197,7 @@ class Transport:
                     return self._accept(attempts, late.server, request, late.result)
                 attempts.record(late.server, late.result)
 
-        if not hedge:
+        if not hedge and not request.wait:
             # The servers may just be far away, so the attempts of the next write get more time.
             self.endpoints.write_time = longest_attempt
         raise attempts.give_up()
@@ -211,7 +215,7 @@ class Transport:
         """Records for later requests that a server has returned a definite result."""
         attempts.agreement.accept()
         self.endpoints.mark_responded(server)
-        if request.method != "GET":
+        if not request.is_read and not request.wait:
             self.endpoints.write_time = now() - reply.sent
         return reply
 
@@ -263,7 +267,7 @@ class Transport:
         sent = now()
         try:
             path = self.path(request.path, deadline - time.monotonic())
-            response = yield from server.send(request, path, connect_by, deadline)
+            response = yield from server.send(request, path, connect_by, deadline + request.wait)
         except TransportError as broken:
             raise error_without_response(request, broken, server.name) from None
 
