@@ -36,6 +36,7 @@ class Relay(Server):
         self.target = target
         #: False imitates a cluster before version 4.
         self.shows_incarnation = True
+        self.has_queues = True
         #: The text of the request that was held back.
         self.held = None
         self._method = None
@@ -64,6 +65,8 @@ class Relay(Server):
         if request.startswith("GET /v1/cp/watch"):
             return self._relay_stream(connection, request)
 
+        if not self.has_queues:
+            request = re.sub(r"Quorate-Wait: \d+\r\n", "", request)
         response, body = send(self.target, request)
         headers = {name: value for name, value in response.getheaders() if "quorate" in name}
         if not self.shows_incarnation:

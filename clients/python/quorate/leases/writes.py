@@ -7,6 +7,7 @@ have been replaced, or the client may turn out to have lost an earlier grant of 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Mapping
@@ -15,17 +16,39 @@ from typing import Any, Callable
 from ..entries import Entry
 from ..errors import Refused
 from ..runtime.background import log
-from ..transport.request import Request
+from ..transport.request import WAIT_HEADER, Request
 from ..transport.response import LEASE_GONE
 from . import ending, losses
 from .bindings import Binding
 from .state import WAIT_MAX, LeaseState
 
+#: The longest wait of one request for a name, in seconds. It bounds the time to notice that the
+#: server has gone silent.
+QUEUE_WAIT_MAX = 3.0
+#: The seconds that a waiting request sets aside for its round trip, to end by its deadline.
+QUEUE_RESERVE = 0.1
+
 
 def bind(
-    lease: LeaseState, path: str, body: Mapping[str, Any], *, required: bool, timeout: float
+    lease: LeaseState,
+    path: str,
+    body: Mapping[str, Any],
+    *,
+    required: bool,
+    timeout: float,
+    wait: float | None = None,
 ) -> Entry:
-    """Writes an entry for the application, and records it so that keep-alives check it."""
+    """Writes an entry for the application, and records it so that keep-alives check it.
+
+    With `wait`, the lease queues for a taken name in `cp`. After at most that many seconds, the
+    error is `queued`. The lease then keeps its place, and may get the name at any time, so the
+    caller has to either repeat the call or close the lease.
+    """
+    headers = {}
+    if wait is not None:
+        wait = max(min(wait, timeout - QUEUE_RESERVE), 0)
+        headers[WAIT_HEADER] = str(math.ceil(1000 * wait))
+        timeout -= wait
     deadline = time.monotonic() + min(timeout, lease.client.timeout)
 
     # A forked process must not take the lease's lock.
@@ -38,7 +61,7 @@ def bind(
         # A pending deletion of the same entry could otherwise delete the new grant (protocol H12).
         ending.finish_deleting(lease, path, deadline)
 
-        lease_id, entry = _put_under_live_lease(lease, path, body, deadline)
+        lease_id, entry = _put_under_live_lease(lease, path, body, headers, deadline)
         _record(lease, lease_id, Binding(path, body, entry, is_required=required))
         return entry
     finally:
@@ -46,14 +69,18 @@ def bind(
 
 
 def _put_under_live_lease(
-    lease: LeaseState, path: str, body: Mapping[str, Any], deadline: float
+    lease: LeaseState,
+    path: str,
+    body: Mapping[str, Any],
+    headers: Mapping[str, str],
+    deadline: float,
 ) -> tuple[str, Entry]:
     """Returns the lease id that was used, and the entry. If the lease turns out to be gone, retries
     with its replacement."""
     while True:
         lease_id = _wait_until_alive(lease, deadline)
         try:
-            return lease_id, put(lease, lease_id, path, body, deadline)
+            return lease_id, put(lease, lease_id, path, body, deadline, headers=headers)
         except Refused as error:
             if not lease.is_replaceable or error.code not in LEASE_GONE:
                 raise
@@ -79,6 +106,7 @@ def put(
     body: Mapping[str, Any],
     deadline: float,
     *,
+    headers: Mapping[str, str] = {},
     reserves: bool = True,
     is_wanted: Callable[[], bool] | None = None,
 ) -> Entry:
@@ -90,7 +118,7 @@ def put(
     fence = lease.fences.get(lease_id)
 
     while True:
-        request = Request("PUT", path + query, body, fence=fence, is_wanted=is_wanted)
+        request = Request("PUT", path + query, body, headers, fence=fence, is_wanted=is_wanted)
         try:
             return lease.client.call(request, Entry.read, deadline - time.monotonic())
         except Refused as error:
