@@ -5,6 +5,8 @@ from unittest import mock
 
 import quorate
 from quorate.recipes import admission
+from quorate.recipes.semaphore import _Place
+from quorate.watches.local_copy import LocalCopy
 
 from .servers import SOON, TTL, ClusterTest, in_thread
 
@@ -78,6 +80,27 @@ class SemaphoreTest(ClusterTest):
         with mock.patch("quorate.recipes.semaphore.log") as log:
             self.assertRaises(TimeoutError, semaphore.acquire, 0.1)
         log.assert_not_called()
+
+    def test_a_waiter_never_lists_the_queue_and_wakes_up_only_for_its_turn(self):
+        with mock.patch.object(LocalCopy, "_listing", side_effect=AssertionError):
+            holder = self.semaphore(1).acquire(SOON)
+            waiter = self.enqueue(self.semaphore(1))
+            holder.close()
+            waiter.result(SOON).close()
+
+        def member(token):
+            return quorate.Entry("", "", "g", str(token), {"limit": 2}, None, token, "")
+
+        place = _Place(member(100), 2, queues_for_name=False)
+        wakeups = []
+        joins = [(None, member(token)) for token in range(110)]
+        for old, new in joins + [(member(token), None) for token in range(100)]:
+            place.replace(old, new)
+            place.settle()
+            if place.changed.is_set():
+                wakeups.append(((old or new).token, place.obstacle))
+            place.changed.clear()
+        self.assertEqual(wakeups, [(100, "all permits are taken"), (98, None)])
 
     def test_recipes_reject_invalid_names(self):
         for recipe in [self.client().semaphore, self.client().shards]:

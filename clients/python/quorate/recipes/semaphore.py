@@ -22,12 +22,13 @@ import random
 import secrets
 import threading
 import time
+from collections import Counter
 from typing import Callable, NamedTuple
 
 from ..aio import Block, Signal, Stop
-from ..entries import Entry, check_recipe_name
+from ..entries import Entry, check_recipe_name, name_path
 from ..errors import Error, Incompatible, LeaseLost
-from ..leases import losses
+from ..leases import losses, writes
 from ..leases.block import LeaseBlock, acquire_or_release
 from ..leases.lease import Lease
 from ..runtime.background import log
@@ -42,13 +43,14 @@ RETRY_PERIOD = 0.25
 LOG_DELAY = 1.0
 #: Maximum time that a failed acquisition spends on leaving the queue, in seconds.
 LEAVE_TIMEOUT = 1.0
-#: A client has at most `limit` plus this many waiters in the shared queue. Each of them examines
-#: the whole queue after each change, so their cost is quadratic.
+#: A client has at most `limit` plus this many waiters in the shared queue. Each of them has a lease
+#: and a thread, and every other client hears of its join.
 EXTRA_WAITERS = 16
 
 # Reasons for waiting, as they appear in errors and in the log.
 NO_SLOT = "earlier waiters of this client are still in the queue"
 NOT_JOINED = "the waiter has not joined the queue yet"
+NOT_LISTED = "the registry has not listed this waiter yet"
 SMALLER_LIMIT = "an earlier holder or waiter has a smaller limit"
 
 
@@ -103,6 +105,61 @@ class _PermitBlock(LeaseBlock[Permit]):
 
     async def _start_acquiring(self, block: Block[Permit]) -> None:
         await self._new_waiter(block.stop).start(block)
+
+
+class _Place:
+    """What a view shows of one waiter's place in the queue. A change takes constant time, and wakes
+    the waiter up only if its `obstacle` has changed."""
+
+    def __init__(self, own: Entry, limit: int, queues_for_name: bool) -> None:
+        #: The reason why the waiter has to wait, a plain lock that makes it fail, or None.
+        self.obstacle: str | Entry | None = NOT_LISTED
+        self.changed = threading.Event()
+
+        self._own = own
+        self._limit = limit
+        self._queues_for_name = queues_for_name
+        self._is_listed = False
+        self._lock: Entry | None = None
+        #: The number of members ahead of the waiter, in total and for each of their limits.
+        self._ahead = 0
+        self._limits: Counter[int] = Counter()
+
+    def replace(self, old: Entry | None, new: Entry | None) -> None:
+        for entry, step in [(old, -1), (new, 1)]:
+            if not entry:
+                continue
+            if entry.name:
+                self._lock = new
+            elif entry.member == self._own.member:
+                self._is_listed = bool(new and new.token == self._own.token)
+            elif int(entry.token) < int(self._own.token):
+                self._ahead += step
+                self._limits[_limit(entry)] += step
+
+    def settle(self) -> None:
+        previous, self.obstacle = self.obstacle, self._find_obstacle()
+        if self.obstacle != previous:
+            self.changed.set()
+
+    def _find_obstacle(self) -> str | Entry | None:
+        # Only a view that lists this waiter is sure to list all earlier members.
+        if not self._is_listed:
+            return NOT_LISTED
+
+        # A holder with a limit of 1 has the name too, and marks it.
+        lock = self._lock
+        if lock and self._limit > 1 and lock.meta.get("limit") != 1:
+            return lock
+
+        if self._ahead >= self._limit:
+            return "all permits are taken"
+        if any(self._ahead >= limit for limit in +self._limits):
+            return SMALLER_LIMIT
+        # The waiter's own lease has the name if the response to an earlier attempt was lost.
+        if lock and lock.lease != self._own.lease and not self._queues_for_name:
+            return f"{lock.owner!r} has the name"
+        return None
 
 
 class _Waiter:
@@ -186,6 +243,8 @@ class _Waiter:
 
         try:
             copy = self._client._shared(_SharedViews).open(self._client, semaphore, permit)
+            # The view connects while the join is in flight.
+            copy.check()
             meta = {"limit": semaphore.limit}
             own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
             self._wait_for_turn(permit, own, copy)
@@ -199,63 +258,60 @@ class _Waiter:
         return permit
 
     def _wait_for_turn(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
-        entries: list[Entry] = []
-        while True:
-            newest = copy.wait_for_change(entries, min(RETRY_PERIOD, self._time_left()))
-            if newest is not None:
-                entries = newest
-            self._client._check_open()
-            permit.check()
-
-            # Only a view that lists this waiter is sure to list all earlier members.
-            is_listed = _is_listed(own, entries)
-            reason: str | None = "the registry has not listed this waiter yet"
-            if is_listed:
-                reason = self._take_turn(permit, own, entries)
-            if not reason:
-                return
-            self._check_deadline(reason, has_tried=is_listed)
-
-            # Keep the pool's thread only while waiting for the view to list the join.
-            if is_listed or newest is None:
-                self._pool.detach()
-            self._log_waiting(reason)
-
-    def _take_turn(self, permit: Permit, own: Entry, entries: list[Entry]) -> str | None:
-        """Gives the permit its fencing token, or returns the reason why the waiter has to wait."""
+        """Waits until the permit is granted, and gives it its fencing token."""
+        # Candidates of an election pass the name on to each other, so it may never be free.
         limit = self._semaphore.limit
-        lock = next((entry for entry in entries if entry.name), None)
-        earlier = [entry for entry in entries if entry.group and int(entry.token) < int(own.token)]
-        smallest = min([limit, *map(_limit, earlier)])
+        has_queue = permit._state.fences[permit.id].incarnation is not None
+        place = _Place(own, limit, has_queue and limit == 1 and not self._is_one_attempt)
+        permit._state.listen(lambda _: place.changed.set())
 
-        # A holder with a limit of 1 has the name too, and marks it.
-        if lock and limit > 1 and lock.meta.get("limit") != 1:
-            raise Incompatible("name_taken", _used_as_lock(lock))
-
-        if len(earlier) >= limit:
-            return "all permits are taken"
-        if len(earlier) >= smallest:
-            return SMALLER_LIMIT
-        # The waiter's own lease has the name if the response to an earlier attempt was lost.
-        if lock and lock.lease != permit.id:
-            return f"{lock.owner!r} has the name"
-
-        if limit == 1:
-            return self._take_name(permit, own)
-        permit.token = int(own.token)
-        return None
-
-    def _take_name(self, permit: Permit, own: Entry) -> str | None:
-        """Like `_take_turn`, for the last step with a limit of 1."""
-        name = self._semaphore.name
+        wait = None if self._is_one_attempt else 0.0
         try:
-            lock = permit.register(
-                name, own.member, meta={"limit": 1}, required=True, timeout=self._time_left()
+            copy.observe(place)
+            while True:
+                has_changed = place.changed.wait(min(RETRY_PERIOD, self._time_left()))
+                place.changed.clear()
+                self._client._check_open()
+                copy.check()
+                permit.check()
+
+                reason = place.obstacle
+                if isinstance(reason, Entry):
+                    raise Incompatible("name_taken", _used_as_lock(reason))
+                if not reason and limit == 1:
+                    reason = self._take_name(permit, own, place, wait)
+                    wait = RETRY_PERIOD
+                elif not reason:
+                    permit.token = int(own.token)
+                if not reason:
+                    return
+                self._check_deadline(reason, has_tried=reason != NOT_LISTED)
+
+                # Keep the pool's thread only while waiting for the view to list the join.
+                if reason != NOT_LISTED or not has_changed:
+                    self._pool.detach()
+                self._log_waiting(reason)
+        finally:
+            copy.ignore(place)
+
+    def _take_name(
+        self, permit: Permit, own: Entry, place: _Place, wait: float | None
+    ) -> str | None:
+        """Takes the last step with a limit of 1, or returns the reason why the waiter has to wait.
+        `wait` is that of `writes.bind`."""
+        path = name_path(self._semaphore.name)
+        body = {"owner": own.member, "meta": {"limit": 1}}
+        try:
+            lock = writes.bind(
+                permit._state, path, body, required=True, timeout=self._time_left(), wait=wait
             )
         except Error as error:
             if not error.current and not error.retryable:
                 raise
-            return str(error)
+            if error.code == "queued" and self._time_left() > writes.QUEUE_RESERVE:
+                # The next request does the waiting.
+                place.changed.set()
+            return f"{error.current.owner!r} has the name" if error.current else str(error)
 
         permit.token = int(lock.token)
         return None
@@ -350,10 +406,6 @@ def _limit(member: Entry) -> int:
     """Returns a member's limit. An invalid limit counts as 1, which is always safe."""
     limit = member.meta.get("limit")
     return limit if type(limit) is int and limit >= 1 else 1
-
-
-def _is_listed(own: Entry, entries: list[Entry]) -> bool:
-    return any(entry.member == own.member and entry.token == own.token for entry in entries)
 
 
 def _used_as_lock(lock: Entry) -> str:

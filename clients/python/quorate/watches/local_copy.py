@@ -16,7 +16,7 @@ import math
 import os
 import threading
 import time
-from typing import Callable, NamedTuple
+from typing import Callable, NamedTuple, Protocol
 
 from .. import aio
 from ..entries import Change, Entry, Event
@@ -41,6 +41,17 @@ class _Key(NamedTuple):
         return cls(entry.group, entry.member, entry.name)
 
 
+class Observer(Protocol):
+    """Follows a copy without reading all entries after each change. It is called under the copy's
+    lock, so it must not block."""
+
+    def replace(self, old: Entry | None, new: Entry | None) -> None:
+        """Records that one entry was added, changed or deleted."""
+
+    def settle(self) -> None:
+        """Is called once the replacements so far add up to a state of the registry."""
+
+
 class LocalCopy:
     """The state that a view shares with its thread. The first wait starts that thread."""
 
@@ -57,6 +68,7 @@ class LocalCopy:
         self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
 
+        self._observers: set[Observer] = set()
         self._entries: dict[_Key, Entry] = {}
         #: The sorted entries, computed only when somebody reads them.
         self._sorted: Listing | None = None
@@ -71,17 +83,33 @@ class LocalCopy:
         #: Follows `_is_server_sure` only once the state of that server has arrived.
         self._are_entries_sure = True
 
+    def check(self) -> None:
+        """Starts the thread unless it runs, and raises the error that has ended the watch."""
+        with self._lock:
+            self._thread = self._thread or background.start("view", self._follow)
+        if self.error:
+            # The traceback would otherwise grow each time that the error is raised.
+            raise self.error.with_traceback(None)
+
+    def observe(self, observer: Observer) -> None:
+        """Passes the current entries to an observer, and then every change until `ignore`."""
+        with self._lock:
+            for entry in self._entries.values():
+                observer.replace(None, entry)
+            observer.settle()
+            self._observers.add(observer)
+
+    def ignore(self, observer: Observer) -> None:
+        with self._lock:
+            self._observers.discard(observer)
+
     def wait_for_change(self, known: list[Entry] | None, timeout: float | None) -> Listing | None:
         """Waits until the entries differ from `known`, and returns them. The caller must not change
         the list. Returns None after `timeout` seconds, or if the copy is closed."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         with self._lock:
             while not self.is_closed:
-                self._thread = self._thread or background.start("view", self._follow)
-                if self.error:
-                    # The traceback would otherwise grow each time that the error is raised.
-                    raise self.error.with_traceback(None)
-
+                self.check()
                 if self._has_state and self._listing() != known:
                     return self._listing()
                 if time.monotonic() >= deadline:
@@ -129,6 +157,8 @@ class LocalCopy:
                 with self._lock:
                     self._apply(event)
                     self._sorted = None
+                    for observer in self._observers:
+                        observer.settle()
                 self._notify()
             self.close()
         except Exception as error:
@@ -161,12 +191,13 @@ class LocalCopy:
         # Only a sure server can show that a missing entry is really gone.
         self._are_entries_sure = self._is_server_sure
         while self._is_server_sure and self._missing:
-            self._entries.pop(self._missing.pop(), None)
+            self._replace(self._missing.pop(), None)
 
     def _apply_state(self, entries: list[Entry]) -> None:
         state = {_Key.of(entry): entry for entry in entries}
         self._missing = self._entries.keys() - state.keys()
-        self._entries.update(state)
+        for key, entry in state.items():
+            self._replace(key, entry)
         self._has_state = True
 
     def _apply_change(self, change: Change) -> None:
@@ -175,10 +206,17 @@ class LocalCopy:
 
         key = _Key.of(change.entry)
         if change.kind in ("registered", "updated", "joined"):
-            self._entries[key] = change.entry
+            self._replace(key, change.entry)
             self._missing.discard(key)
         elif change.data.get("reason") == "lease_expired":
             # The holder may be renewing its lease at a server that this one cannot reach.
             self._missing.add(key)
         elif change.kind in ("ended", "left"):
-            self._entries.pop(key, None)
+            self._replace(key, None)
+
+    def _replace(self, key: _Key, new: Entry | None) -> None:
+        old = self._entries.pop(key, None)
+        if new:
+            self._entries[key] = new
+        for observer in self._observers:
+            observer.replace(old, new)
