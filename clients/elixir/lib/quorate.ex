@@ -80,6 +80,7 @@ defmodule Quorate do
   # - `Client`: requests and failover. They run in the caller, within the bounds of `Limiter`.
   # - `Entry`, `Renewer`: the entries of local processes, and the process that keeps them alive.
   # - `Validity`, `Guard`: a name's deadline, and the process that enforces it.
+  # - `Place`: a process that waits in the queue of a name.
   # - `Watcher`, `Feed`: watches, and the streams that they share.
 
   alias Quorate.{Client, ClientConfig, Clock, Entry, Key, Limiter, Log, Meta, Name, Owner}
@@ -118,6 +119,12 @@ defmodule Quorate do
           token: pos_integer | String.t(),
           revision: String.t()
         }
+
+  @typedoc """
+  A step that keeps a copy of some entries current. `:put` adds or replaces the entry of a name or
+  a member, `:delete` removes it if the copy has it, and `:reset` empties the copy.
+  """
+  @type change :: {:put | :delete, entry} | :reset
 
   @doc "Returns a child specification. List the client before the processes that use it."
   def child_spec(options) do
@@ -231,6 +238,18 @@ defmodule Quorate do
     {config, _, name} = split(key)
     options = Keyword.validate!(options, [:timeout])
     config |> within(options[:timeout], &Record.get(&1, name)) |> unwrap!()
+  end
+
+  @doc """
+  Returns what `lookup/2` would for each name, in order, with one request for 1,000 names. The key
+  is a list of names, or `{client, names}`. The `:timeout` applies to the whole call.
+  """
+  @spec lookup_each([name] | {module, [name]}, timeout: pos_integer) :: [entry | nil]
+  def lookup_each(key, options \\ []) do
+    {config, names} = Key.split(key)
+    options = Keyword.validate!(options, [:timeout])
+    texts = Enum.map(names, &Name.text/1)
+    config |> within(options[:timeout], &Record.get_each(&1, texts)) |> unwrap!()
   end
 
   @doc """
@@ -446,6 +465,11 @@ defmodule Quorate do
   `:group`, as in `watch(:entries, name_prefix: "jobs/", group: "workers")`. The message is
   `{:quorate, :entries, key, entries}`, with a `t:entry/0` for everything that matches any filter.
 
+  These messages take time in proportion to their whole list. For large groups, use `:changes` with
+  the same filters. Its message is `{:quorate, :changes, key, changes}`, with a `t:change/0` for each
+  entry that has changed since the last message. The first message begins with `:reset` and has all
+  entries, and so does the message after a reconnection.
+
   All watches of the same name, group or filters share one connection for each client, so every
   process of a node may watch its room. The first message can therefore lag behind the caller's own
   write, like any later one. While no server accepts the watch, for example because each has reached
@@ -458,10 +482,10 @@ defmodule Quorate do
   entries. The watch fails over to a sure server. Until it finds one, it reports explicit removals,
   but keeps expired and missing entries.
   """
-  @spec watch(:owner | :members | :entries, key, active: true | :once) :: {:ok, pid}
-  def watch(subject, key, options \\ []) when subject in [:owner, :members, :entries] do
+  @spec watch(:owner | :members | :entries | :changes, key, active: true | :once) :: {:ok, pid}
+  def watch(subject, key, options \\ []) when subject in [:owner, :members, :entries, :changes] do
     {config, name, text} = split(key)
-    target = if subject == :entries, do: name, else: text
+    target = if subject in [:entries, :changes], do: name, else: text
     Watcher.start_link(config, subject, key, target, Keyword.validate!(options, [:active]))
   end
 

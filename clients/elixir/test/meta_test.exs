@@ -61,4 +61,21 @@ defmodule MetaTest do
         meta <- [%{"n" => 1, n: 2}, %{list: [%{1 => 1, "1" => 2}]}],
         do: assert_raise(ArgumentError, ~r/are the same in JSON/, fn -> write.(meta) end)
   end
+
+  test "several names are looked up together, also at a server before 0.7.0", %{name: name} do
+    relay = Relay.start(Cluster.port(1))
+    client = client(:cp, endpoints: [relay.url], timeout: 30_000)
+    {:ok, entry} = Quorate.put({client, {:cart, name}}, "a", %{})
+    key = {client, [name, {:cart, name}]}
+
+    assert Quorate.lookup_each({client, []}) == []
+    assert Quorate.lookup_each(key) == [nil, entry]
+    assert Relay.epochs(relay, "GET") == []
+
+    Relay.hold_next(relay, "POST", ~s(HTTP/1.0 404 -\r\n\r\n{"code":"no_such_route"}))
+    assert Quorate.lookup_each(key) == [nil, entry]
+
+    many = {client(:cp), List.duplicate(name, 1_000) ++ [{:cart, name}]}
+    assert Quorate.lookup_each(many) == List.duplicate(nil, 1_000) ++ [entry]
+  end
 end

@@ -32,6 +32,18 @@ defmodule ViewTest do
     assert members(stream(view, "sure", ~w(b))) == ~w(b)
   end
 
+  test "a retained member is deleted only once a server is sure, and a new stream resets" do
+    view = %View{} |> stream("unsure", ~w(a b)) |> View.forget_touched()
+    view = change(view, "left", "a", "lease_expired")
+    assert View.changes(view, view.touched) == []
+
+    view = View.update(view, "sure", %{})
+    assert View.changes(view, view.touched) == [{:delete, entry("a")}]
+
+    view = view |> View.forget_touched() |> stream("sure", ~w(c))
+    assert View.changes(view, view.touched) == [:reset, {:put, entry("c")}]
+  end
+
   test "a stream that ends before its state is complete changes nothing" do
     view = %View{} |> stream("sure", ~w(a b)) |> View.restart() |> View.update("sure", %{})
     view = View.update(view, "state", %{"entries" => [entry("c")]})

@@ -52,6 +52,33 @@ defmodule WatchesTest do
     assert recovery =~ "has a server again"
   end
 
+  test "a watch of changes sends only the entries that have changed", %{name: name} do
+    {client, _} = group = {client(:cp), name}
+    for member <- ~w(a b), do: Quorate.join(group, member: member)
+    key = {client, [group: name]}
+    {:ok, paused} = Quorate.watch(:changes, key, active: :once)
+    assert_receive {:quorate, :changes, ^key, all}, 30_000
+    assert [:reset, {:put, %{member: "a"}}, {:put, %{member: "b"}}] = all
+
+    {:ok, active} = Quorate.watch(:changes, key)
+    assert_receive {:quorate, :changes, ^key, ^all}, 30_000
+
+    for number <- 1..2 do
+      Quorate.join(group, member: "c", meta: %{n: number})
+      assert_receive {:quorate, :changes, ^key, changes}, 30_000
+      assert [{:put, %{member: "c", meta: %{"n" => ^number}}}] = changes
+    end
+
+    Quorate.leave(group, "a")
+    assert_receive {:quorate, :changes, ^key, [{:delete, %{member: "a"}}]}, 30_000
+    GenServer.stop(active)
+
+    # The paused watch gets one change for each entry.
+    Quorate.watch_next(paused)
+    assert_receive {:quorate, :changes, ^key, changes}, 30_000
+    assert [{:delete, %{member: "a"}}, {:put, %{meta: %{"n" => 2}}}] = Enum.sort(changes)
+  end
+
   test "a watch whose URL is too long fails" do
     Process.flag(:trap_exit, true)
     prefix = String.duplicate("x", 100_000)

@@ -195,7 +195,8 @@ defmodule Quorate.Feed do
     outage = Outage.recovered(state.outage, state.key)
     held_since = if view.missing != %{}, do: state.held_since || Clock.monotonic()
     watchers = Watchers.publish(state.watchers, view)
-    %{state | outage: outage, held_since: held_since, watchers: watchers}
+    view = View.forget_touched(view)
+    %{state | view: view, outage: outage, held_since: held_since, watchers: watchers}
   end
 
   defp listen(state) do

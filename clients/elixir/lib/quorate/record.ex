@@ -2,9 +2,11 @@ defmodule Quorate.Record do
   @moduledoc false
   # Reads and writes complete registry entries (`t:Quorate.entry/0`), with metadata and revision.
 
-  alias Quorate.{Client, Entry}
+  alias Quorate.{Client, Clock, Entry}
 
   @fields [:name, :owner, :group, :member, :meta, :lease, :token, :revision]
+  # Maximum number of names that a server looks up in one request.
+  @names_max 1_000
 
   @doc "Converts an entry from its JSON form."
   def parse(config, json) do
@@ -24,6 +26,39 @@ defmodule Quorate.Record do
       {:ok, 404, %{"code" => "not_found"}} -> {:ok, nil}
       other -> Client.failure(other)
     end
+  end
+
+  @doc "Returns `{:ok, entries}`, with the result of `get/2` for each name, within one timeout."
+  def get_each(config, names) do
+    deadline = Clock.monotonic() + config.timeout
+    remaining = fn -> %{config | timeout: max(Clock.time_left(deadline), 1)} end
+
+    with {:ok, parts} <- map_ok(Enum.chunk_every(names, @names_max), &look_up(remaining.(), &1)) do
+      map_ok(Enum.zip(names, Enum.concat(parts)), fn
+        {_name, %{"entry" => json}} -> {:ok, parse(config, json)}
+        {_name, %{"code" => "not_found"}} -> {:ok, nil}
+        # The response was full, or a single lookup has to confirm that all servers reject the name.
+        {name, _other} -> get(remaining.(), name)
+      end)
+    end
+  end
+
+  defp look_up(config, names) do
+    case Client.call(config, "POST", "/lookup?", %{names: names}) do
+      {:ok, 200, %{"results" => results}} when length(results) == length(names) -> {:ok, results}
+      # Servers before release 0.7.0 lack this route.
+      {:ok, _status, _problem} -> {:ok, List.duplicate(:unknown, length(names))}
+      error -> Client.failure(error)
+    end
+  end
+
+  # Returns `{:ok, values}`, or the first error.
+  defp map_ok([], _fun), do: {:ok, []}
+
+  defp map_ok([item | rest], fun) do
+    with {:ok, value} <- fun.(item),
+         {:ok, values} <- map_ok(rest, fun),
+         do: {:ok, [value | values]}
   end
 
   @doc "Writes a name without a lease. Returns `{:ok, entry}`, `:conflict` or an error."

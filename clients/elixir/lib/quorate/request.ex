@@ -66,6 +66,7 @@ defmodule Quorate.Request do
       {"GET", _path} -> true
       # A lease with a generated id expires unused.
       {"POST", "/leases"} -> not is_map_key(body, :lease)
+      {"POST", "/lookup"} -> true
       {"POST", "/batch"} -> Enum.all?(body.commands, &harmless_command?(&1, is_fenced))
       {"POST", _path} -> keep_alive?(request)
       # Neither the id of a holder's lease nor a fencing token is ever used again.
@@ -151,7 +152,7 @@ defmodule Quorate.Request do
   """
   def hedged?(request), do: read?(request) or String.starts_with?(request.path, "/leases")
 
-  def read?(request), do: request.method == "GET"
+  def read?(request), do: request.method == "GET" or request.path == "/lookup?"
 
   def keep_alive?(request), do: String.ends_with?(request.path, "/keepalive?")
 end

@@ -10,17 +10,20 @@ defmodule Quorate.View do
   - `shown`: the entries that the server lists. This is a tree, so that no list has to sort it.
   - `missing`: the retained entries. Once the view is synced, none of them is also in `shown`, and
     there are none while the server is sure.
+  - `touched`: the entries that may have changed since `forget_touched/1`, or `:all`.
   - `synced`: true once the stream has sent its complete state.
   - `unsure`: true while the server reports that it is unsure.
   """
   @type t :: %__MODULE__{
           shown: :gb_trees.tree(key, map),
           missing: %{key => map},
+          touched: touched,
           synced: boolean,
           unsure: boolean
         }
   @type key :: String.t() | {group :: String.t(), member :: String.t()}
-  defstruct shown: :gb_trees.empty(), missing: %{}, synced: false, unsure: false
+  @type touched :: %{key => map} | :all
+  defstruct shown: :gb_trees.empty(), missing: %{}, touched: :all, synced: false, unsure: false
 
   @doc "Returns the view for a new stream, which retains all entries until that stream is synced."
   def restart(%{synced: true} = view), do: %__MODULE__{missing: Map.new(entries(view))}
@@ -31,7 +34,26 @@ defmodule Quorate.View do
     do: :lists.keymerge(1, Enum.sort(view.missing), :gb_trees.to_list(view.shown))
 
   @doc "Drops the retained entries that the server does not list."
-  def drop_missing(view), do: %{view | missing: %{}}
+  def drop_missing(view), do: %{view | missing: %{}, touched: merge(view.touched, view.missing)}
+
+  def forget_touched(view), do: %{view | touched: %{}}
+
+  @doc "Returns the union of two sets of touched entries."
+  def merge(earlier, later) when earlier == :all or later == :all, do: :all
+  def merge(earlier, later), do: Map.merge(earlier, later)
+
+  @doc "Returns the changes that bring a copy up to date, in which these entries may be outdated."
+  def changes(view, :all), do: [:reset | for({_key, entry} <- entries(view), do: {:put, entry})]
+
+  def changes(view, touched) do
+    for {key, last} <- touched do
+      case {:gb_trees.lookup(key, view.shown), view.missing} do
+        {{:value, entry}, _missing} -> {:put, entry}
+        {:none, %{^key => entry}} -> {:put, entry}
+        {:none, _missing} -> {:delete, last}
+      end
+    end
+  end
 
   @doc "Applies an event of the stream."
   def update(view, "state", %{"entries" => entries}) do
@@ -65,7 +87,8 @@ defmodule Quorate.View do
     %{
       view
       | shown: :gb_trees.enter(key, entry, view.shown),
-        missing: Map.delete(view.missing, key)
+        missing: Map.delete(view.missing, key),
+        touched: merge(view.touched, %{key => entry})
     }
   end
 
@@ -80,8 +103,8 @@ defmodule Quorate.View do
       {{old, shown}, "lease_expired"} ->
         %{view | shown: shown, missing: Map.put(view.missing, key, old)}
 
-      {{_, shown}, _} ->
-        %{view | shown: shown}
+      {{old, shown}, _} ->
+        %{view | shown: shown, touched: merge(view.touched, %{key => old})}
     end
   end
 

@@ -31,8 +31,8 @@ defmodule Quorate.Watcher do
   defstruct @enforce_keys ++ [feed: nil, version: nil, last_sent: :nothing]
 
   @doc """
-  Starts a watcher that exits with the calling process. `target` is an encoded name or group, or the
-  filters of `:entries`. The option `:hold_max` limits how long, in ms, the watcher retains an entry
+  Starts a watcher that exits with the calling process. `target` is an encoded name or group, or a
+  list of filters. The option `:hold_max` limits how long, in ms, the watcher retains an entry
   that is missing at an unsure server. For `:active`, see `Quorate.watch/3`.
   """
   def start_link(config, subject, key, target, options \\ []) do
@@ -95,6 +95,7 @@ defmodule Quorate.Watcher do
   def handle_info({:DOWN, _, :process, _receiver, _}, state), do: {:stop, :normal, state}
   def handle_info(_, state), do: {:noreply, state}
 
+  defp pass_on(%{topic: %{subject: :changes}} = state, []), do: state
   defp pass_on(%{last_sent: value} = state, value), do: state
 
   defp pass_on(state, value) do

@@ -10,29 +10,30 @@ defmodule Quorate.Feed.Topic do
   - `hold_max`: the longest time in ms to retain an entry that is missing at an unsure server.
   """
   @type t :: %__MODULE__{
-          subject: :owner | :members | :entries,
+          subject: :owner | :members | :entries | :changes,
           filters: [{:name | :name_prefix | :group, String.t()}, ...],
           hold_max: timeout
         }
   @enforce_keys [:subject, :filters, :hold_max]
   defstruct @enforce_keys
 
-  @doc "Returns a topic. `target` is an encoded name or group, or the filters of `:entries`."
+  @doc "Returns a topic. `target` is an encoded name or group, or a list of filters."
   def new!(subject, target, hold_max),
     do: %__MODULE__{subject: subject, filters: filters!(subject, target), hold_max: hold_max}
 
   defp filters!(:owner, name), do: [name: name]
   defp filters!(:members, group), do: [group: group]
 
-  defp filters!(:entries, [_ | _] = filters) do
+  defp filters!(_subject, [_ | _] = filters) do
     for {kind, term} <- Keyword.validate!(filters, [:name, :name_prefix, :group]) do
       if kind == :name_prefix, do: {kind, term}, else: {kind, Name.text(term)}
     end
   end
 
-  defp filters!(:entries, other) do
+  defp filters!(subject, other) do
     raise ArgumentError,
-          ~s(Quorate: :entries takes filters such as [name: "settings"], not #{inspect(other)})
+          ~s(Quorate: #{inspect(subject)} takes filters such as [name: "settings"], ) <>
+            "not #{inspect(other)}"
   end
 
   @doc """
@@ -47,4 +48,10 @@ defmodule Quorate.Feed.Topic do
 
   def value(%{subject: :entries}, config, entries),
     do: Enum.map(entries, &Record.parse(config, &1))
+
+  @doc "Converts the result of `Quorate.View.changes/2` to the value of a watch of `:changes`."
+  def changes(config, changes) do
+    for change <- changes,
+        do: with({kind, entry} <- change, do: {kind, Record.parse(config, entry)})
+  end
 end
