@@ -6,8 +6,12 @@ defmodule Quorate.Entry do
 
   alias Quorate.{Client, Clock, Fence, Owner, Renewer, Response, Search, Validity}
 
-  @typedoc "A name, or one process's membership. The strings are encoded for the registry."
-  @type key :: {:name, String.t()} | {:member, group :: String.t(), member :: String.t(), pid}
+  @typedoc """
+  A name, one process's membership, or a `Quorate.Place`, which has only a lease. The strings are
+  encoded for the registry.
+  """
+  @type key ::
+          {:name | :place, String.t()} | {:member, group :: String.t(), member :: String.t(), pid}
 
   @typedoc """
   Until it is released, an entry with a fencing token has a lease. An entry that is `lost` has no
@@ -26,6 +30,7 @@ defmodule Quorate.Entry do
   - `renewed`: the instant at which the last such keep-alive was sent; see `Quorate.Validity`.
   - `former`: the previous leases, newest first.
   - `former_grants`: the previous *grants* (registrations) as `{lease, token}`, newest first.
+  - `stand_in`: the fencing token with which a place has got its name, once it has.
   - `deferred`: true if the process joined while no server was responding.
   - `rejection`: the last logged reason why the registry rejected the entry.
 
@@ -55,6 +60,7 @@ defmodule Quorate.Entry do
           renewed: Clock.instant() | nil,
           former: [String.t()],
           former_grants: [{String.t(), String.t()}],
+          stand_in: String.t() | nil,
           deferred: boolean,
           rejection: String.t() | nil,
           revision: String.t() | nil,
@@ -70,7 +76,7 @@ defmodule Quorate.Entry do
   defstruct @enforce_keys ++
               [meta: %{}, rejoin: true] ++
               [lease: nil, fence: nil, token: nil, digest: nil, renewed: nil] ++
-              [former: [], former_grants: [], deferred: false, rejection: nil] ++
+              [former: [], former_grants: [], stand_in: nil, deferred: false, rejection: nil] ++
               [revision: nil, meta_digest: nil, writing_since: nil] ++
               [guard: nil, monitor: nil, lost: false, records: [], release_failed_at: nil]
 
@@ -80,6 +86,8 @@ defmodule Quorate.Entry do
   ## The state of an entry
 
   def name?(entry), do: match?({:name, _name}, entry.key)
+
+  def place?(entry), do: match?({:place, _name}, entry.key)
 
   @doc "Returns whether the entry's process has to be stopped when the entry is lost."
   def guarded?(entry), do: name?(entry) or not entry.rejoin
@@ -170,16 +178,17 @@ defmodule Quorate.Entry do
   :unavailable | :unknown, why}}`. The lease is not renewed until `Quorate.Renewer` has the entry.
   """
   def claim(config, %{lease: nil} = entry) do
-    with {:ok, entry} <- with_lease(config, entry) do
-      case put(config, entry, "") do
-        {:ok, registered} ->
-          {:ok, registered}
+    case Renewer.take_place(config.name, entry.key) do
+      nil ->
+        with {:ok, entry} <- with_lease(config, entry), do: put_or_release(config, entry, "")
 
-        # The write may have been applied despite the error, so release it in the background.
-        failure ->
-          Renewer.release_later(config.name, [%{entry | former: []}])
-          failure
-      end
+      place ->
+        heir = Map.merge(entry, Map.take(place, [:lease, :fence, :renewed]))
+
+        # The lease of the place may have ended, which must not fail the registration.
+        with {:error, {:refused, _}} <-
+               put_or_release(config, heir, "token=#{encode(place.stand_in)}&"),
+             do: claim(config, entry)
     end
   end
 
@@ -188,6 +197,16 @@ defmodule Quorate.Entry do
     with {:error, {:refused, _}} = error <- put(config, entry, "") do
       if name?(entry), do: error, else: claim(config, without_lease(entry))
     end
+  end
+
+  defp put_or_release(config, entry, condition) do
+    result = put(config, entry, condition)
+
+    # The write may have been applied despite an error, so release it in the background.
+    unless match?({:ok, _}, result),
+      do: Renewer.release_later(config.name, [%{entry | former: []}])
+
+    result
   end
 
   # `condition` is empty, or the query parameter with the fencing token that the write replaces.
@@ -200,16 +219,16 @@ defmodule Quorate.Entry do
 
       {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
         # Take the name over from a dead local process, so that a restart succeeds.
-        case Owner.parse(owner) do
-          nil when condition == "" ->
-            Renewer.await_workers(config.name, entry.key)
-            put(config, entry, "token=#{encode(token)}&")
+        pid = Owner.parse(owner)
 
-          owner ->
-            {:taken, owner}
+        if pid == nil and condition == "" and not Owner.stand_in?(owner) do
+          Renewer.await_workers(config.name, entry.key)
+          put(config, entry, "token=#{encode(token)}&")
+        else
+          {:taken, pid}
         end
 
-      # The dead process's registration was deleted in the meantime.
+      # The replaced registration was deleted in the meantime.
       {:ok, 412, _} when condition != "" ->
         put(config, entry, "")
 

@@ -5,6 +5,8 @@ defmodule Quorate.Owner do
 
   @on_load :choose_incarnation
 
+  @stand_in "/starting"
+
   # Tags of Erlang's external term format.
   @format_version 131
   @new_pid_ext 88
@@ -23,13 +25,25 @@ defmodule Quorate.Owner do
     "#{node(pid)}/#{id}.#{serial}.#{creation}.#{incarnation()}"
   end
 
+  @doc "Returns the owner string with which a `Quorate.Place` waits for a name."
+  def stand_in(pid), do: text(pid) <> @stand_in
+
+  def stand_in?(text),
+    do:
+      String.ends_with?(text, @stand_in) and
+        String.replace_suffix(text, @stand_in, "") =~ format()
+
   @doc """
-  Decodes an owner string to a pid, or to `nil` for a dead local process. Returns the string
-  unchanged if it does not encode a pid, or if this node has never been connected to the pid's node.
+  Decodes an owner string to a pid, or to `nil` for a dead local process or a stand-in. Returns the
+  string unchanged if it encodes no pid, or if this node has never been connected to the pid's node.
   """
-  def parse(text) do
+  def parse(text), do: if(stand_in?(text), do: nil, else: parse_pid(text))
+
+  defp format, do: ~r{^([^/@]+@[^/@]+)/(\d+)\.(\d+)\.(\d+)\.(\d+)$}
+
+  defp parse_pid(text) do
     # Any client may have written the string: `tcp/10.0.0.5` is not a pid, though `:tcp` is an atom.
-    with [_, node | numbers] <- Regex.run(~r{^([^/@]+@[^/@]+)/(\d+)\.(\d+)\.(\d+)\.(\d+)$}, text),
+    with [_, node | numbers] <- Regex.run(format(), text),
          [id, serial, creation, incarnation] = Enum.map(numbers, &String.to_integer/1),
          true <- byte_size(node) < 256 and Enum.max([id, serial, creation]) < 2 ** 32 do
       pid = pid(node, id, serial, creation)

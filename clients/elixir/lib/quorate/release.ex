@@ -41,9 +41,11 @@ defmodule Quorate.Release do
 
   @doc "Like `run/3`, but pauses before it returns any entries, so that the caller may loop."
   def retry(config, entries) do
-    # Other processes may be waiting for the guarded entries, so those go first.
+    # Other processes may be waiting for the guarded entries and the places, so those go first.
     {guarded, others} =
-      entries |> Enum.reject(&expired?(config, &1)) |> Enum.split_with(&Entry.guarded?/1)
+      entries
+      |> Enum.reject(&expired?(config, &1))
+      |> Enum.split_with(&(Entry.guarded?(&1) or Entry.place?(&1)))
 
     entries = guarded ++ others
 

@@ -55,6 +55,22 @@ defmodule Quorate.Renewer do
   """
   def keep(client, entry), do: GenServer.call(client, {:keep, entry})
 
+  @doc "Records that a `Quorate.Place` has got its name, with this fencing token."
+  def grant_place(client, entry, token), do: GenServer.call(client, {:grant_place, entry, token})
+
+  @doc """
+  Returns the entry of the place that has got this name, or `nil`. From then on, the caller has to
+  either `keep/2` or release its lease.
+  """
+  def take_place(client, {:name, name}) do
+    GenServer.call(client, {:take_place, {:place, name}})
+  catch
+    # A singleton that only waits outlasts a restart of its client.
+    :exit, {:noproc, _} -> nil
+  end
+
+  def take_place(_client, _membership), do: nil
+
   @doc "Keeps a membership that no server has confirmed, and joins in the background."
   def defer(client, entry), do: GenServer.call(client, {:defer, entry})
 
@@ -141,6 +157,21 @@ defmodule Quorate.Renewer do
       true ->
         {:reply, :ok, state |> drop(Entry.except(known, entry)) |> add(entry)}
     end
+  end
+
+  def handle_call({:grant_place, %{key: key, lease: lease} = entry, token}, _from, state) do
+    case get(state, key) do
+      %Entry{lease: ^lease} = known -> {:reply, :ok, put(state, %{known | stand_in: token})}
+      _gone -> {:reply, {:error, {:unavailable, "its lease has ended"}}, release(state, [entry])}
+    end
+  end
+
+  def handle_call({:take_place, key}, _from, state) do
+    place = get(state, key)
+
+    if place && place.stand_in && place.lease,
+      do: {:reply, place, remove(state, place)},
+      else: {:reply, nil, state}
   end
 
   def handle_call({:defer, %{key: key} = entry}, _from, state) do

@@ -30,6 +30,9 @@ defmodule Quorate.Response do
 
   defp retryable?(_status, %{"code" => "epoch_stale"}), do: true
 
+  # `Quorate.Place` repeats this request itself, and must not leave a server that works.
+  defp retryable?(_status, %{"code" => "queued"}), do: false
+
   defp retryable?(status, body),
     do: match?(%{"retryable" => true}, body) or status >= 500 or Agreement.local_rejection?(body)
 

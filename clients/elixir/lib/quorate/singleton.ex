@@ -23,29 +23,32 @@ defmodule Quorate.Singleton do
   child's `:restart` value. If the child's start returns `:ignore`, this singleton stays idle until
   it is restarted, and leaves the name to other nodes.
 
-  A waiting singleton logs who owns the name, or why no server responds. Candidates do not form a
-  queue: once the name is free, the first request wins.
+  A waiting singleton logs who owns the name, or why no server responds. In `cp`, the candidates of
+  different clients get the name in the order of their arrival.
 
   In `ap`, each side of a partition runs the process. When the partition heals, all but one of these
   processes are stopped.
   """
 
-  # Three processes report to a singleton: the `Quorate.Watcher` of the name, the child, and the
-  # child's `Quorate.Guard`. The guard stops the child if the name is lost, and otherwise exits
-  # after the child and its workers. The singleton monitors the guard, because a killed child's
-  # exit reason does not reveal whether it has lost its name, and the guard's reason does.
+  # A singleton waits with a `Quorate.Place` in the name's queue. Where there is no queue, it waits
+  # with a `Quorate.Watcher` of the name.
+  #
+  # The child's `Quorate.Guard` stops the child if the name is lost, and otherwise exits after the
+  # child and its workers. The singleton monitors the guard, because a killed child's exit reason
+  # does not reveal whether it has lost its name, and the guard's reason does.
 
   use GenServer
-  alias Quorate.{Child, Guard, Log, ProcessTree, Renewer, Validity, Watcher}
+  alias Quorate.{Child, Guard, Log, Place, ProcessTree, Renewer, Validity, Watcher}
 
   defmodule State do
     @moduledoc false
     # A singleton is in one of three phases:
     #
-    # - *Waiting*: `pid` is `nil`. It starts the child when the watcher reports that the name is
-    #   free, or when the timer fires. The child's own start registers the name, or fails.
+    # - *Waiting*: `pid` is `nil`. It starts the child when its place has got the name. Without a
+    #   place, it does so when the watcher reports that the name is free, or when the timer fires.
+    #   The child's own start registers the name, or fails.
     # - *Running*: `pid` is the child. There is never a second child before the first has ended.
-    # - *Idle*: `watcher` is `nil`, because the child has returned `:ignore`. This is final.
+    # - *Idle*: the child has returned `:ignore`. This is final.
 
     @typedoc """
     - `spec`: the child's specification, with the `:via` name among its arguments.
@@ -58,6 +61,8 @@ defmodule Quorate.Singleton do
             name: Quorate.key(),
             mode: :ap | :cp,
             spec: Supervisor.child_spec(),
+            idle: boolean,
+            place: pid | nil,
             watcher: pid | nil,
             pid: pid | nil,
             guard: pid | nil,
@@ -65,12 +70,13 @@ defmodule Quorate.Singleton do
             timer: reference | nil,
             logged: Quorate.owner() | :unavailable | nil
           }
-    @enforce_keys [:name, :mode, :spec, :watcher]
-    defstruct @enforce_keys ++ [:pid, :guard, :owner, :timer, :logged]
+    @enforce_keys [:name, :mode, :spec]
+    defstruct @enforce_keys ++
+                [:place, :watcher, :pid, :guard, :owner, :timer, :logged, idle: false]
   end
 
-  # All times are in ms. While the name has an owner, a `cp` singleton retries at this interval, in
-  # case the watch does not report that the name is free.
+  # All times are in ms. While the name has an owner, a `cp` singleton without a place retries at
+  # this interval, in case the watch does not report that the name is free.
   @recheck_interval 30_000
   # In `ap`, an owner needs up to 7 s to register again after a restart of all servers.
   @owner_timeout 10_000
@@ -106,11 +112,23 @@ defmodule Quorate.Singleton do
   @impl true
   def init({name, spec}) do
     Process.flag(:trap_exit, true)
+    {config, _, _} = Quorate.split(name)
+
+    state = %State{name: name, mode: config.mode, spec: spec}
+    {:ok, if(config.mode == :ap, do: watch(state), else: state), {:continue, :start}}
+  end
+
+  defp watch(%{watcher: nil, name: name} = state) do
     {config, _, text} = Quorate.split(name)
     {:ok, watcher} = Watcher.start_link(config, :owner, name, text, hold_max: @owner_timeout)
+    %{state | watcher: watcher}
+  end
 
-    state = %State{name: name, mode: config.mode, spec: spec, watcher: watcher}
-    {:ok, state, {:continue, :start}}
+  defp watch(state), do: state
+
+  defp stop_watching(state) do
+    if state.watcher, do: GenServer.stop(state.watcher)
+    %{state | watcher: nil, owner: nil}
   end
 
   @impl true
@@ -122,8 +140,21 @@ defmodule Quorate.Singleton do
 
     cond do
       state.pid != nil -> {:noreply, state}
-      owner != nil -> {:noreply, log_owner(state)}
+      owner != nil -> {:noreply, log_owner(state, owner)}
       true -> try_start(state)
+    end
+  end
+
+  def handle_info({:place, place, :granted}, %{place: place} = state) do
+    result = start_child(%{state | place: nil})
+    Place.stop(place)
+    result
+  end
+
+  def handle_info({:place, place, {:waiting, reason}}, %{place: place} = state) do
+    case reason do
+      {:error, why} -> {:noreply, log_unavailable(state, why)}
+      owner -> {:noreply, log_owner(stop_watching(state), owner)}
     end
   end
 
@@ -146,6 +177,7 @@ defmodule Quorate.Singleton do
     cond do
       pid == state.pid -> handle_child_exit(state, reason)
       pid == state.watcher -> {:stop, reason, state}
+      pid == state.place -> handle_place_exit(%{state | place: nil}, reason)
       # This is an earlier child, or one that has failed to acquire the name.
       true -> {:noreply, state}
     end
@@ -160,7 +192,7 @@ defmodule Quorate.Singleton do
   end
 
   @impl true
-  def terminate(_reason, %{pid: nil}), do: :ok
+  def terminate(_reason, %{pid: nil} = state), do: Place.stop(state.place)
 
   # A child without a guard does not hold the name, so it gets no grace period.
   def terminate(_reason, %{guard: nil} = state), do: stop_child(state, :shutdown, :brutal_kill)
@@ -168,14 +200,15 @@ defmodule Quorate.Singleton do
 
   ## Starting the child
 
-  # The singleton is idle, but messages of the watcher or the timer may still arrive.
-  defp try_start(%{watcher: nil} = state), do: {:noreply, state}
+  # Messages of the watcher or the timer may still arrive after they have become pointless.
+  defp try_start(state),
+    do: if(state.idle or state.place != nil, do: {:noreply, state}, else: start_child(state))
 
-  defp try_start(%{spec: %{start: {module, function, arguments}}} = state) do
+  defp start_child(%{spec: %{start: {module, function, arguments}}} = state) do
     case apply(module, function, arguments) do
       {:ok, pid} -> attach_guard(%{state | pid: pid, logged: nil})
       {:ok, pid, _info} -> attach_guard(%{state | pid: pid, logged: nil})
-      {:error, {:already_started, _owner}} -> await_free_name(state)
+      {:error, {:already_started, _owner}} -> queue(state)
       {:error, reason} -> handle_failed_start(state, reason)
       :ignore -> become_idle(state)
     end
@@ -203,15 +236,24 @@ defmodule Quorate.Singleton do
   defp unnamed_error(%{spec: %{start: {module, _function, _arguments}}}),
     do: "#{inspect(module)} has to pass its option :name on to GenServer.start_link/3"
 
+  defp queue(%{mode: :ap} = state), do: await_free_name(state)
+
+  defp queue(state) do
+    {config, _, text} = Quorate.split(state.name)
+    {:noreply, %{state | place: Place.start_link(config, text)}}
+  end
+
+  defp handle_place_exit(state, {:shutdown, :no_queue}), do: await_free_name(watch(state))
+  defp handle_place_exit(state, _reason), do: retry_after(state, @retry_interval)
+
   # An owner that the watch has not reported yet may also exit before the watch sees it.
   defp await_free_name(%{owner: nil} = state), do: retry_after(state, @retry_interval)
-  defp await_free_name(state), do: retry_after(log_owner(state), @recheck_interval)
+  defp await_free_name(state), do: retry_after(log_owner(state, state.owner), @recheck_interval)
 
   defp handle_failed_start(state, reason) do
     case reason do
       {:quorate, kind, why} when kind in [:unavailable, :unknown] ->
-        state = log_once(state, :unavailable, :warning, "no server is available: #{why}")
-        retry_after(state, @retry_interval)
+        retry_after(log_unavailable(state, why), @retry_interval)
 
       # The name was lost while the child was still starting.
       {:quorate, :name_lost, _name, _winner} ->
@@ -228,10 +270,7 @@ defmodule Quorate.Singleton do
   end
 
   # If a permanent singleton exited instead, its supervisor would restart it until it gives up.
-  defp become_idle(state) do
-    GenServer.stop(state.watcher)
-    {:noreply, %{state | watcher: nil}}
-  end
+  defp become_idle(state), do: {:noreply, %{stop_watching(state) | idle: true}}
 
   ## The end of the child
 
@@ -285,7 +324,10 @@ defmodule Quorate.Singleton do
 
   ## Logging
 
-  defp log_owner(%{owner: owner} = state) do
+  defp log_unavailable(state, why),
+    do: log_once(state, :unavailable, :warning, "no server is available: #{why}")
+
+  defp log_owner(state, owner) do
     where = if is_pid(owner), do: " on #{node(owner)}"
     log_once(state, owner, :info, "#{inspect(owner)}#{where} has it")
   end

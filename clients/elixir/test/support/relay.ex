@@ -31,7 +31,7 @@ defmodule Relay do
     json["code"]
   end
 
-  @doc "With `false`, imitates a cluster before version 4."
+  @doc "With `false`, imitates a cluster before version 4, which has no epochs or queues."
   def show_incarnation(relay, shows),
     do: Agent.update(relay.state, &%{&1 | shows_incarnation: shows})
 
@@ -63,7 +63,7 @@ defmodule Relay do
           :gen_tcp.send(client, response)
 
         {:forward, shows_incarnation} ->
-          server = connect(relay, request)
+          server = connect(relay, if(shows_incarnation, do: request, else: hide_wait(request)))
           pump(server, client, shows_incarnation)
       end
     end
@@ -84,6 +84,8 @@ defmodule Relay do
          :ok <- :gen_tcp.send(client, data),
          do: pump(server, client, shows_incarnation)
   end
+
+  defp hide_wait(request), do: String.replace(request, ~r/quorate-wait: \d+\r\n/, "")
 
   defp hide_incarnation(data), do: String.replace(data, ~r/quorate-incarnation: \d+\r\n/, "")
 

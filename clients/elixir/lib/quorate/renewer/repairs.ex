@@ -30,6 +30,7 @@ defmodule Quorate.Renewer.Repairs do
       repairs.queued
       |> Enum.map(&Bindings.get(bindings, &1))
       |> Enum.filter(&match?(%Entry{token: nil, lost: false}, &1))
+      |> Enum.reject(&Entry.place?/1)
 
     if entries == [] do
       %{repairs | queued: MapSet.new()}
