@@ -11,14 +11,16 @@ defmodule Quorate.Semaphore.Holder do
   # 4. The holder stops the job, releases its entries, and exits with `{:shutdown, outcome}`.
 
   require Logger
-  alias Quorate.Semaphore
+  alias Quorate.{Place, Semaphore}
   alias Quorate.Semaphore.{Job, Queue, Request}
 
   @typedoc """
   - `permit`: the permit, whose `token` is `nil` until it is granted.
   - `reply_to`: the alias of the caller, which is also the tag of all messages to the caller.
   - `slot`: the slot of `Quorate.request_slot/2`, which is released when the permit is granted.
-  - `watch`, `entries`: the watch of the group and the name, and its newest view.
+  - `watch`, `queue`: the watch of the group and the name, and what it has reported.
+  - `place`: the `Quorate.Place` with which a holder with a limit of 1 waits for the name, or
+    `:no_queue` if the name has no queue.
   - `job`: the processes that run and stop the function. There are none before `:run`.
   - `logged`: the last reason to wait that was logged.
   """
@@ -28,12 +30,13 @@ defmodule Quorate.Semaphore.Holder do
           reply_to: reference,
           slot: term,
           watch: pid,
-          entries: [Quorate.entry()],
+          queue: Queue.t(),
+          place: pid | :no_queue | nil,
           job: Job.t(),
           logged: String.t() | nil
         }
-  @enforce_keys [:request, :permit, :reply_to, :slot, :watch]
-  defstruct @enforce_keys ++ [entries: [], job: %Job{}, logged: nil]
+  @enforce_keys [:request, :permit, :reply_to, :slot, :watch, :queue]
+  defstruct @enforce_keys ++ [place: nil, job: %Job{}, logged: nil]
 
   @typedoc """
   The reason for which a holder has ended.
@@ -78,13 +81,22 @@ defmodule Quorate.Semaphore.Holder do
     Quorate.join({client, permit.group}, member: member, meta: meta, rejoin: false)
 
     filters = [group: permit.group, name: permit.name]
-    {:ok, watch} = Quorate.watch(:entries, {client, filters}, active: :once)
+    {:ok, watch} = Quorate.watch(:changes, {client, filters}, active: :once)
 
     permit = %{permit | member: member, holder: self()}
-    %__MODULE__{request: request, permit: permit, reply_to: reply_to, slot: slot, watch: watch}
+    token = member_token(permit) || exit({:shutdown, lost()})
+
+    %__MODULE__{
+      request: request,
+      permit: permit,
+      reply_to: reply_to,
+      slot: slot,
+      watch: watch,
+      queue: %Queue{token: token}
+    }
   end
 
-  # Each waiter in the shared queue watches all others, so their cost grows quadratically. Local
+  # Each waiter in the shared queue has a lease, and hears of every change of that queue. Local
   # slots limit the number of this client's waiters there.
   defp await_slot(%{permit: permit} = request) do
     client = Process.monitor(permit.client)
@@ -111,9 +123,18 @@ defmodule Quorate.Semaphore.Holder do
 
   defp loop(%__MODULE__{job: job} = state) do
     receive do
-      {:quorate, :entries, _key, entries} ->
+      {:quorate, :changes, _key, changes} ->
         Quorate.watch_next(state.watch)
-        check(%{state | entries: entries})
+        update = &Queue.update(&2, state.permit.member, &1)
+        check(%{state | queue: Enum.reduce(changes, state.queue, update)})
+
+      {:place, _place, {:waiting, _reason}} ->
+        loop(state)
+
+      {:place, place, :granted} ->
+        verdict = try_acquire(%{state | place: nil, queue: %{state.queue | lock: nil}})
+        Place.stop(place)
+        continue(state, verdict)
 
       :run ->
         loop(%{state | job: Job.start(state.request.fun, state.permit)})
@@ -155,6 +176,9 @@ defmodule Quorate.Semaphore.Holder do
         {:quorate, :refused, why} = reason
         finish(state, {:refused, why})
 
+      pid == state.place ->
+        loop(%{state | place: if(reason == {:shutdown, :no_queue}, do: :no_queue)})
+
       # Above all, this is the signal with which the client reports a lost membership or name.
       true ->
         finish(state, lost())
@@ -167,27 +191,36 @@ defmodule Quorate.Semaphore.Holder do
 
   # The other functions of this section return `{:continue, state}` or `{:finish, outcome}`.
   defp check(state) do
-    verdict = if state.permit.token == nil, do: try_acquire(state), else: confirm(state)
-
-    case verdict do
-      {:continue, state} -> loop(state)
-      {:finish, outcome} -> finish(state, outcome)
-    end
+    continue(state, if(state.permit.token == nil, do: try_acquire(state), else: confirm(state)))
   end
+
+  defp continue(_state, {:continue, state}), do: loop(state)
+  defp continue(state, {:finish, outcome}), do: finish(state, outcome)
 
   defp try_acquire(%{permit: permit} = state) do
     token = member_token(permit)
-    decision = if token, do: Queue.decide(state.entries, permit, token), else: :lost
+    decision = if token, do: Queue.decide(state.queue, permit), else: :lost
 
     case decision do
       :lost -> {:finish, lost()}
       :not_listed -> {:continue, state}
+      # The place is about to report that it has the name.
+      :granted when is_pid(state.place) -> {:continue, state}
       :granted when permit.limit == 1 -> claim_name(state)
       :granted -> grant(state, token)
       {:wait, why} -> wait(state, why)
+      {:locked, why} -> wait(queue_for_name(state), why)
       {:refused, why} -> {:finish, {:refused, why}}
     end
   end
+
+  # Candidates of an election pass the name on to each other, so it may never be free.
+  defp queue_for_name(%{place: nil, permit: %{limit: 1}, request: %{one_try: false}} = state) do
+    {config, _, name} = Quorate.split({state.permit.client, state.permit.name})
+    %{state | place: Place.start_link(config, name, %{limit: 1})}
+  end
+
+  defp queue_for_name(state), do: state
 
   defp claim_name(%{permit: permit} = state) do
     key = {permit.client, permit.name}
@@ -216,7 +249,7 @@ defmodule Quorate.Semaphore.Holder do
   end
 
   defp confirm(%{permit: permit} = state) do
-    lock = Queue.lock(state.entries)
+    lock = state.queue.lock
 
     cond do
       permit.limit > 1 and lock != nil -> {:finish, {:lost, Queue.describe_lock(permit, lock)}}
