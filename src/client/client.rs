@@ -236,7 +236,8 @@ pub(crate) fn final_error<E: CallError>(error: Error) -> Error {
 
 /// The settings of a client. A method that changes a setting returns a copy.
 impl Client {
-    /// Returns a builder with the default settings. It needs at least one endpoint.
+    /// Returns a builder with the default settings. Without endpoints, the client takes its
+    /// settings from the variables of the commands, such as `QUORATE_ENDPOINTS`.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
@@ -358,7 +359,7 @@ impl fmt::Debug for ClientBuilder {
 #[non_exhaustive]
 pub enum BuildError {
     /// No server URL was given.
-    #[error("a client needs at least one endpoint")]
+    #[error("a client needs at least one endpoint: pass endpoints, or set QUORATE_ENDPOINTS")]
     NoEndpoint,
     /// The URL of an endpoint cannot be used.
     #[error(transparent)]
@@ -476,8 +477,35 @@ impl ClientBuilder {
         self
     }
 
+    /// Fills the settings that were not given from the variables that the commands read.
+    fn read_variables(&mut self, variable: impl Fn(&str) -> Option<String>) {
+        let value = |name: &str| {
+            let value = quorate_input::trim(&variable(name)?).to_owned();
+            if value.is_empty() { None } else { Some(value) }
+        };
+        let file = |name| value(name).map(|path| Source::File(path.into()));
+
+        let endpoints = value("QUORATE_ENDPOINTS").unwrap_or_default();
+        self.endpoints.extend(endpoints.split(',').map(str::to_owned));
+        if self.cluster_id.is_empty() {
+            self.cluster_id = value("QUORATE_CLUSTER_ID").unwrap_or_default();
+        }
+
+        let token = value("QUORATE_CREDENTIAL").map(Source::Text);
+        self.credential = self.credential.take().or(file("QUORATE_CREDENTIAL_FILE")).or(token);
+        self.roots = self.roots.take().or(file("QUORATE_TLS_ROOTS"));
+
+        let identity = file("QUORATE_TLS_CERT").zip(file("QUORATE_TLS_KEY"));
+        let identity = identity.map(|(certificate, key)| IdentitySources { certificate, key });
+        self.identity = self.identity.take().or(identity);
+    }
+
     /// Builds the client, without connecting.
-    pub fn build(self) -> Result<Client, BuildError> {
+    pub fn build(mut self) -> Result<Client, BuildError> {
+        if self.endpoints.is_empty() {
+            self.read_variables(|name| std::env::var(name).ok());
+        }
+
         let mut access = Access::in_env(self.env).cluster_id(&self.cluster_id)?;
         match self.credential {
             Some(Source::Text(token)) => access = access.credential(&token)?,
@@ -566,8 +594,25 @@ mod tests {
     }
 
     #[test]
+    fn the_variables_of_the_commands_fill_only_the_settings_that_were_not_given() {
+        let variable = |name: &str| match name {
+            "QUORATE_ENDPOINTS" => Some("http://a:1, http://b:2,\r".to_owned()),
+            "QUORATE_CREDENTIAL" => Some("from-variable".to_owned()),
+            _ => Some(String::new()),
+        };
+        for (mut builder, token) in
+            [(Client::builder(), "from-variable"), (Client::builder().credential("own"), "own")]
+        {
+            builder.read_variables(variable);
+            let given = Client::builder().endpoints(["http://a:1", "http://b:2"]).credential(token);
+            let [read, given] = [builder, given].map(|it| it.build().unwrap().access_settings());
+            assert_eq!(read, given);
+        }
+    }
+
+    #[test]
     fn inconsistent_settings_are_rejected() {
-        assert_eq!(Client::builder().build().err(), Some(BuildError::NoEndpoint));
+        assert_eq!(Client::builder().endpoints([""]).build().err(), Some(BuildError::NoEndpoint));
         let build =
             |url: &str| Client::builder().endpoints([url]).build().map(|client| client.mode());
         assert_eq!(build("http://127.0.0.1:7401"), Ok(Mode::Cp));

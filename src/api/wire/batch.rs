@@ -71,6 +71,7 @@ pub struct BatchResultsBody<'a> {
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
+#[allow(clippy::large_enum_variant, reason = "a body lives only while it is written or parsed")]
 pub enum BatchResultBody<'a> {
     /// A registration or join succeeded.
     Granted(GrantedBody<'a>),

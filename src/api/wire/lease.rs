@@ -374,7 +374,7 @@ impl KeepAliveResultBody {
         // Any other result must be a rejection by the registry.
         let Some(code) = code else { return Err(DecodeError::Status(status)) };
         let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
-        match code_rejection(code, None, None)? {
+        match code_rejection(code, None, None, None)? {
             Some(rejection) => Ok(Err(rejection)),
             None => Err(DecodeError::Status(status)),
         }

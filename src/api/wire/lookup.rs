@@ -52,6 +52,7 @@ pub struct LookupResultsBody<'a> {
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
+#[allow(clippy::large_enum_variant, reason = "a body lives only while it is written or parsed")]
 pub enum LookupResultBody<'a> {
     /// The name has an owner.
     Found(FoundBody<'a>),

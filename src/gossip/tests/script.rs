@@ -200,7 +200,7 @@ fn change_text(change: &Change) -> String {
     match change {
         Change::Registered { entry, .. } => text(entry, "registered"),
         Change::Updated { entry, .. } => text(entry, "updated"),
-        Change::Ended { entry, reason: EndReason::Conflict { .. } } => {
+        Change::Ended { entry, reason: EndReason::Conflict { .. }, .. } => {
             text(entry, "lost a conflict")
         }
         Change::Ended { entry, reason, .. } => text(entry, &format!("ended ({reason:?})")),

@@ -114,7 +114,7 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let lease = lease.map(|id| id.parse()).transpose()?;
 
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
-    let retry = Retry::for_actions(slice::from_ref(&action), None);
+    let retry = Retry::for_actions(slice::from_ref(&action), &Default::default());
     match request
         .service()
         .execute(request.caller(), request.mode, action, Default::default(), options)

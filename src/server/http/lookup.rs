@@ -88,8 +88,9 @@ fn results<'a>(
 ) -> Vec<LookupResultBody<'a>> {
     let rejected = |code, detail: Option<&str>| {
         // A detail may quote the request, in which an access token may have been misplaced.
-        let detail = detail.map(|text| String::from(quorate_input::hide_tokens(text)).into());
-        LookupResultBody::Rejected(ProblemBody { detail, ..(&Problem::of(code, None)).into() })
+        let detail = detail.map(|text| quorate_input::hide_tokens(text).into());
+        let problem = ProblemBody { detail, ..(&Problem::of(code, None)).into() };
+        LookupResultBody::Rejected(problem)
     };
 
     let mut entries = entries.iter();

@@ -45,6 +45,7 @@ mod health;
 #[cfg(target_os = "linux")]
 mod health_endpoint;
 mod hidden_entries;
+mod history;
 mod holders;
 mod hostile;
 mod keep_meta;

@@ -9,6 +9,9 @@ use quorate_api::{Guard, Outcome, Rejection};
 use super::{Events, Table};
 use crate::raft::log_command::{CommandResult, Write};
 
+/// The index of a command, and its rejection.
+type FirstRejection = (usize, Rejection);
+
 impl Table {
     /// Applies a write if its guards hold, and none of its commands is rejected. Otherwise the
     /// first rejected command has its rejection, and all others are [`Rejection::Aborted`]. A guard
@@ -30,24 +33,24 @@ impl Table {
                 events.ended_waits.extend(new_events.ended_waits);
             }
             Err((rejected, rejection)) => results.extend((0..write.commands.len()).map(|index| {
-                let own = if index == rejected { (*rejection).clone() } else { Rejection::Aborted };
+                let own = if index == rejected { rejection.clone() } else { Rejection::Aborted };
                 CommandResult { outcome: Outcome::Rejected(own), revision: self.revision }
             })),
         }
     }
 
-    /// Returns the table after a write with its output, or the index of its first rejection.
+    /// Returns the table after a write with its output, or its first rejection.
     fn try_guarded(
         &self,
         guards: &[Guard],
         write: &Write,
         fenced: Option<&Rejection>,
-    ) -> Result<(Self, Vec<CommandResult>, Events), (usize, Box<Rejection>)> {
+    ) -> Result<(Self, Vec<CommandResult>, Events), FirstRejection> {
         for guard in guards {
             let current = self.name(guard.name());
             if !guard.holds(current.as_ref()) {
                 let name = guard.name().clone();
-                return Err((0, Box::new(Rejection::GuardFailed { name, current })));
+                return Err((0, Rejection::GuardFailed { name, current }));
             }
         }
 
@@ -58,7 +61,7 @@ impl Table {
 
         for (index, result) in results.iter().enumerate() {
             if let Outcome::Rejected(rejection) = &result.outcome {
-                return Err((index, Box::new(rejection.clone())));
+                return Err((index, rejection.clone()));
             }
         }
         Ok((table, results, events))

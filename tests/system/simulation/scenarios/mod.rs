@@ -39,6 +39,7 @@ mod disks;
 mod elections;
 mod gossip;
 mod gray_failures;
+mod guards;
 mod handovers;
 mod hidden_entries;
 mod holders;

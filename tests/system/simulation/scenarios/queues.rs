@@ -264,6 +264,7 @@ fn c21_a_candidate_whose_server_falls_silent_keeps_its_place_and_learns_of_its_g
         let proxy = nodes.proxy(1).await;
         let direct = nodes.client_of(&[nodes.url(2)], Mode::Cp);
         let proxied = nodes.client_of(&[&proxy.url, nodes.url(3)], Mode::Cp);
+        let proxied = proxied.with_timeout(2 * SECOND);
         let campaign = |client, owner| {
             let election = Election::new(client, "job", owner).unwrap();
             tokio::spawn(async move { election.campaign().await.unwrap() })

@@ -263,6 +263,35 @@ proptest! {
     }
 
     #[test]
+    fn c22_a_guarded_write_is_applied_as_a_whole_or_not_at_all(
+        earlier in vec(log_command_with_waits(), 0..40),
+        actions in vec(action(), 1..4),
+    ) {
+        let mut table = Table::default();
+        for step in &earlier {
+            table.apply_log_command(step, &mut Events::default());
+        }
+        let command = |action| Command { action, node: 1, at: UnixMillis(0) };
+        let write = Write::new(actions.into_iter().map(command).collect(), None, None);
+        let applied = |write: Write| {
+            let mut table = table.clone();
+            let mut events = Events::default();
+            let results = table.apply_log_command(&write.into(), &mut events);
+            (table, events, results)
+        };
+
+        let plain = applied(write.clone());
+        let guarded = applied(Write { guards: Some(Vec::new()), ..write });
+        match plain.2.iter().position(|it| matches!(it.outcome, Outcome::Rejected(_))) {
+            None => prop_assert_eq!(guarded, plain),
+            Some(first) => {
+                prop_assert_eq!(&guarded.2[first].outcome, &plain.2[first].outcome);
+                prop_assert_eq!((guarded.0, guarded.1), (table.clone(), Events::default()));
+            }
+        }
+    }
+
+    #[test]
     fn c21_no_waiter_is_overtaken_or_forgotten(steps in vec(log_command_with_waits(), 0..80)) {
         let mut table = Table::default();
         for log_command in &steps {

@@ -1,6 +1,7 @@
 //! The replicated table: golden scripts ([`script`]), and properties after any log commands
 //! ([`laws`]).
 
+mod history;
 mod laws;
 mod script;
 

@@ -59,7 +59,8 @@ fn h2_a_candidate_waits_for_a_name_that_its_owner_holds_under_another_lease() {
 
         network.take_requests();
         assert!(timeout(2 * SECOND, election.campaign()).await.is_err());
-        assert_eq!(network.take_requests().iter().filter(|it| it.method == "PUT").count(), 1);
+        // One request joins the queue, and the other one waits there.
+        assert_eq!(network.take_requests().iter().filter(|it| it.method == "PUT").count(), 2);
     });
 }
 
