@@ -79,6 +79,8 @@ pub enum InjectedBug {
     NoFencing,
     /// `cp` ignores the epochs of writes, so that an abandoned attempt can undo a later write.
     IgnoreEpochs,
+    /// `cp` ignores the guards of writes, so that a deposed leader can still write.
+    IgnoreGuards,
     /// `cp` lists a member twice.
     DuplicateMember,
     /// A `cp` leader responds to keep-alives without confirming its leadership with a majority.

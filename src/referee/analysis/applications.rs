@@ -148,8 +148,12 @@ impl<'a> ApplicationLog<'a> {
                 self.lists.entry(*home).or_default().push((time, instances));
             }
 
-            // The editor's calls decide a guarantee, but no figure.
-            ApplicationEvent::Edited { .. } | ApplicationEvent::ReadBack { .. } => {}
+            // The calls of editors and checkpointers decide guarantees, but no figure.
+            ApplicationEvent::Edited { .. }
+            | ApplicationEvent::ReadBack { .. }
+            | ApplicationEvent::Deposed { .. }
+            | ApplicationEvent::Checkpointed { .. }
+            | ApplicationEvent::CheckpointRead { .. } => {}
 
             ApplicationEvent::Stopped => self.end = self.end.min(time),
         }

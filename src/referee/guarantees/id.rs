@@ -20,6 +20,7 @@ pub enum GuaranteeId {
     GrantedOnce,
     TokensRise,
     StaleOwnersFenced,
+    GuardsHold,
     MinorityRefuses,
     MajorityGoesOn,
     ServesAgain,

@@ -27,6 +27,7 @@ mod digests_match;
 mod durable;
 mod fresh_reads;
 mod granted_once;
+mod guards_hold;
 mod linearizable_groups;
 mod linearizable_names;
 mod linearizable_registers;
@@ -96,6 +97,7 @@ guarantees! {
     granted_once,
     tokens_rise,
     stale_owners_fenced,
+    guards_hold,
     minority_refuses,
     majority_goes_on,
     serves_again,

@@ -78,7 +78,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
                 match outcome {
                     EditOutcome::Done => writes.done = Some((meta.as_deref(), recorded.time)),
                     EditOutcome::Unknown => _ = writes.unknown.insert(meta.as_deref()),
-                    EditOutcome::NotApplied => {}
+                    EditOutcome::GuardFailed | EditOutcome::NotApplied => {}
                 }
             }
             ApplicationEvent::ReadBack { members } => {

@@ -128,6 +128,7 @@ const READS: &[GuaranteeId] = &[
     FreshReads,
     Durable,
     WritesStayDone,
+    GuardsHold,
     NothingLost,
     NothingResurrected,
     NeverGoesBack,
@@ -198,6 +199,7 @@ const SYMPTOMS: &[Symptom] = &[
         "contradicted a result that its client library had returned",
         &[],
     ),
+    Symptom::always(GuardsHold, "applied a guarded write that it had to reject", &[]),
     Symptom::always(NeverGoesBack, "let a server go back to an older state", &[]),
     Symptom::always(OneCertainOwner, "let two clients be certain that they own one name", &[STATE]),
     Symptom::always(

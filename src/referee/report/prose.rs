@@ -116,9 +116,10 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
 /// Says whether all reads and writes of the run were linearizable, if that is known.
 pub(super) fn linearizability(found: &Findings) -> Option<&'static str> {
     let checks = found.guarantees.iter().filter(|guarantee| {
-        // The editors' calls are reads and writes of the run too, with a check of their own.
-        let is_of_editors = guarantee.id == GuaranteeId::WritesStayDone;
-        (guarantee.id.is_linearizability() || is_of_editors) && guarantee.tested
+        // Editors and checkpointers read and write too, and have checks of their own.
+        let is_of_applications =
+            matches!(guarantee.id, GuaranteeId::WritesStayDone | GuaranteeId::GuardsHold);
+        (guarantee.id.is_linearizability() || is_of_applications) && guarantee.tested
     });
     match checks.map(|guarantee| guarantee.verdict).max()? {
         Verdict::Holds => Some("The run was linearizable."),

@@ -5,7 +5,8 @@
 //! Beside each server, their *home*, run a writer, a reader, a candidate for each lock, instances
 //! of a service, and a local copy of that service's member list. They record only what they
 //! *notice*, such as a lost lock or a blocked request. In `cp` there is also an *editor*, the only
-//! writer of a group, which records the result of each call.
+//! writer of a group, and a *checkpointer*, whose writes have guards. These two record the result
+//! of each call.
 //!
 //! The applications' requests bypass the history, so the guarantees could not explain their
 //! entries. Those entries are therefore left out of every view, watch and list of conflicts.
@@ -32,6 +33,11 @@ pub fn lock_name(lock: NodeId) -> String {
 /// Returns the name of the group that the editor beside a server writes.
 pub fn edited_group(home: NodeId) -> String {
     format!("{APPLICATION_PREFIX}edited-{home}")
+}
+
+/// Returns the name that the checkpointer beside a server writes.
+pub fn checkpoint_name(home: NodeId) -> String {
+    format!("{APPLICATION_PREFIX}checkpoint-{home}")
 }
 
 /// A run, as its applications see it.
@@ -86,6 +92,13 @@ pub enum ApplicationEvent {
     },
     /// The editor has read its group, and found these members with this metadata.
     ReadBack { members: BTreeMap<String, String> },
+    /// A response has shown that this grant of the checkpointer's lock has ended.
+    Deposed { token: String },
+    /// A write of the checkpointer has returned. Its metadata is unique, and its guard was this
+    /// fencing token of the lock.
+    Checkpointed { meta: String, token: String, outcome: EditOutcome },
+    /// The checkpointer has read its checkpoint, and found this metadata.
+    CheckpointRead { meta: String },
     /// The applications have stopped, because the run ends.
     Stopped,
 }
@@ -98,13 +111,15 @@ pub enum RequestKind {
     Read,
 }
 
-/// The result of an editor's call, as the client library has reported it.
+/// The result of an editor's or a checkpointer's write, as the client library has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EditOutcome {
     /// The call has taken effect, and has no effect later.
     Done,
-    /// The call has no effect, now or later.
+    /// The call has no effect, now or later, because its guard did not hold.
+    GuardFailed,
+    /// The call has no effect, now or later, for any other reason.
     NotApplied,
     /// The call may have taken effect, or may do so at any later time.
     Unknown,

@@ -17,13 +17,14 @@ pub(super) struct BuggySystem {
     bug: &'static str,
 }
 
-pub(super) const BUGGY: [BuggySystem; 6] = [
+pub(super) const BUGGY: [BuggySystem; 7] = [
     BuggySystem { name: "cp-local-reads", mode: Mode::Cp, bug: "local-reads" },
     BuggySystem { name: "ap-never-resolves", mode: Mode::Ap, bug: "never-resolve" },
     BuggySystem { name: "cp-loses-fsyncs", mode: Mode::Cp, bug: "lost-fsync" },
     BuggySystem { name: "cp-range-syncs", mode: Mode::Cp, bug: "range-syncs" },
     BuggySystem { name: "cp-no-fencing", mode: Mode::Cp, bug: "no-fencing" },
     BuggySystem { name: "cp-ignores-epochs", mode: Mode::Cp, bug: "ignore-epochs" },
+    BuggySystem { name: "cp-ignores-guards", mode: Mode::Cp, bug: "ignore-guards" },
 ];
 
 /// Returns the system with this name, if it is one with an injected bug.

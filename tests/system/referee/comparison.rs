@@ -137,6 +137,7 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
         "minority-refuses",
         "majority-goes-on",
         "writes-stay-done",
+        "guards-hold",
     ] {
         assert_eq!(verdict_on(cp, id), Verdict::Holds, "{id}: {}", shown(cp));
     }

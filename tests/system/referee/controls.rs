@@ -39,6 +39,12 @@ async fn cp_with_broken_fencing_tokens_is_detected() {
     assert_detects(long, "stale-owners-fenced").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a whole comparison"]
+async fn cp_that_ignores_guards_is_detected() {
+    assert_detects(run(&["cp-ignores-guards"], "none", 1), "guards-hold").await;
+}
+
 #[test]
 #[ignore = "long: a whole comparison"]
 fn cp_that_applies_abandoned_attempts_is_detected() {

@@ -13,7 +13,8 @@ use quorate_server::ConflictPolicy;
 use tokio::time::sleep;
 
 use self::Trial::{
-    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Revoking, Rules, Script,
+    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Requests, Revoking,
+    Rules, Script,
 };
 use crate::clients::applications::{ApplicationSettings, RunningApplications};
 use crate::clients::revocations::Revocations;
@@ -42,6 +43,8 @@ enum Trial {
     Referee(Mode, &'static str),
     /// The same with the rules, which the other trials turn off because they would come first.
     Rules(Mode, &'static str),
+    /// The rules without faults, beside a client that sends every route and option of `cp`.
+    Requests,
     /// Healthy servers, and applications whose machines have faults.
     Applications(Mode),
     /// `ap` without faults, with so much load and latency that registrations of a name overlap.
@@ -126,6 +129,7 @@ bugs! {
     two_holders_of_a_lock_are_found: "early-expiry", Applications(Mode::Cp), "two holders";
     a_late_attempt_that_undoes_a_write_is_found:
         "ignore-epochs", Applications(Mode::Cp), "a write does not stay done";
+    ignored_guards_break_a_rule: "ignore-guards", Requests, "protocol C22";
     #[ignore = "long: the referee detects the same bug"]
     a_stale_response_breaks_a_rule: "local-reads", Rules(Mode::Cp, "none"), "protocol C";
     #[ignore = "long: the referee detects the same bug"]
@@ -208,7 +212,7 @@ impl Trial {
             plan: plan(faults.parse::<FaultKinds>().unwrap().0, nodes, seed, 1),
             rate: 30,
             settings,
-            checks_rules: matches!(self, Rules(..)),
+            checks_rules: matches!(self, Rules(..) | Requests),
             has_api_workload: false,
             outages: None,
             last_table_bytes: None,
@@ -217,6 +221,12 @@ impl Trial {
         };
         match self {
             Referee(..) | Rules(..) => all_failures(Run::under_referee_alone(&scenario)),
+            Requests => {
+                // That client uses the mode that the referee does not test.
+                scenario.mode = Mode::Ap;
+                scenario.has_api_workload = true;
+                all_failures(Run::of(&scenario))
+            }
             Applications(mode) => play(&scenario, async |cluster| {
                 let settings = ApplicationSettings { mode, ttl: SHORT_TTL, has_faults: true };
                 let mut applications = RunningApplications::start(cluster, &[1, 2, 3], settings);

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::application_network::ApplicationNetwork;
 use super::applications::Applications;
+use super::checkpointer::Checkpointer;
 use super::client::{self, ConsistencyOptions, RegistryClient};
 use super::editor::Editor;
 use super::node::Node;
@@ -146,9 +147,10 @@ impl Running for Cluster {
             };
 
             // In `ap`, a late attempt may take effect, and a read may be stale, so no read would
-            // prove anything.
+            // prove anything. Nor does `ap` have guards.
             if self.mode == Mode::Cp {
                 tasks.spawn(Editor::beside(&applications).run_until(end));
+                tasks.spawn(Checkpointer::beside(&applications).run_until(end));
             }
             tasks.spawn(applications.run_until(end));
         }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_api::NodeId;
+use quorate_api::{NodeId, Rejection};
 use quorate_client::{Client, ClientBuilder, ClientEvent, Error, Lease};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -139,11 +139,7 @@ impl Editor {
         meta: Option<String>,
         result: Result<T, Error>,
     ) -> Result<T, Error> {
-        let outcome = match &result {
-            Ok(_) => EditOutcome::Done,
-            Err(Error::NotApplied(_) | Error::Rejected(_)) => EditOutcome::NotApplied,
-            Err(_) => EditOutcome::Unknown,
-        };
+        let outcome = edit_outcome(&result);
         self.record(ApplicationEvent::Edited { member: member.to_owned(), meta, outcome });
         result
     }
@@ -161,5 +157,17 @@ impl Editor {
 
     fn record(&self, event: ApplicationEvent) {
         self.run.record(Noticed { home: self.home, event });
+    }
+}
+
+/// Returns what the result of a write proves about its effect.
+pub(super) fn edit_outcome<T>(result: &Result<T, Error>) -> EditOutcome {
+    match result {
+        Ok(_) => EditOutcome::Done,
+        Err(error) if matches!(error.rejection(), Some(Rejection::GuardFailed { .. })) => {
+            EditOutcome::GuardFailed
+        }
+        Err(Error::NotApplied(_) | Error::Rejected(_)) => EditOutcome::NotApplied,
+        Err(_) => EditOutcome::Unknown,
     }
 }

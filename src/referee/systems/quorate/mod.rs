@@ -11,9 +11,11 @@
 //! - [`watch`]: the referee's watches
 //! - [`applications`]: locks and a service with the client library, behind [`application_network`]
 //! - [`editor`]: an application that looks for late effects of the library's retries
+//! - [`checkpointer`]: an application that looks for guarded writes of deposed leaders
 
 mod application_network;
 pub mod applications;
+mod checkpointer;
 pub mod client;
 mod cluster;
 mod editor;

@@ -9,6 +9,7 @@
 //! | `EarlyExpiry`     | halves the TTL of each new lease                                  |
 //! | `LateExpiry`      | triples the TTL of each new lease                                 |
 //! | `NoFencing`       | strips fencing tokens from commands, and shows 1 for every grant  |
+//! | `IgnoreGuards`    | strips the guards from commands and batches                       |
 //! | `AckEarly`        | acknowledges a command that has not been replicated               |
 //! | `LocalReads`      | serves a linearizable read from local state                       |
 //! | `DuplicateMember` | lists the first member of a group twice                           |
@@ -89,7 +90,13 @@ impl BuggyRegistry {
 
     fn corrupt_options(&self, options: &CommandOptions) -> CommandOptions {
         let epoch = if injected!(self.bugs, IgnoreEpochs) { None } else { options.epoch.clone() };
-        CommandOptions { epoch, ..options.clone() }
+
+        // An empty list keeps a guarded batch atomic, so that only the guards are wrong.
+        let mut guards = options.guards.clone();
+        if injected!(self.bugs, IgnoreGuards) && guards.is_some() {
+            guards = Some(Vec::new());
+        }
+        CommandOptions { epoch, guards, ..options.clone() }
     }
 
     /// Changes the TTL of a new lease, or removes the fencing token from a command.

@@ -178,6 +178,9 @@ impl Guarantees {
             }
             ApplicationEvent::Edited { .. }
             | ApplicationEvent::ReadBack { .. }
+            | ApplicationEvent::Deposed { .. }
+            | ApplicationEvent::Checkpointed { .. }
+            | ApplicationEvent::CheckpointRead { .. }
             | ApplicationEvent::Stopped => {}
         }
         Ok(())
