@@ -5,6 +5,7 @@ import { formatSeconds } from "../../web/format.js";
 import { call } from "./api.js";
 import { reachableServers, isSure } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
+import { historyLink } from "./history.js";
 
 const PAGE_LEN = 20;
 const formatTime = (text) => new Date(text).toLocaleString();
@@ -67,8 +68,12 @@ function drawEntries(server, found, body) {
   const { next } = body;
   const total = server.status?.[listView.mode]?.[listView.path];
   const { columns, cells, opens } = LISTS[listView.list];
-  const cell = (entry) => (text, at) =>
-    html("td", {}, opens && !at ? groupButton(text, opens(entry)) : formatNumber(text));
+  const hasHistory = listView.list === "names" && listView.mode === "cp";
+  const firstCell = (entry, text) => {
+    if (opens) return groupButton(text, opens(entry));
+    return hasHistory ? historyLink(text) : text;
+  };
+  const cell = (entry) => (text, at) => html("td", {}, at ? formatNumber(text) : firstCell(entry, text));
   setChildren(byId("columns"), ...columns.map((column) => html("th", { scope: "col" }, column)));
   setChildren(byId("entries"), ...found.map((entry) => html("tr", {}, ...cells(entry).map(cell(entry)))));
   const first = (listView.pages.length - 1) * PAGE_LEN + 1;

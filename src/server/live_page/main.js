@@ -26,6 +26,7 @@ import {
 import { drawCircle, selected, setUpDragging } from "./circle.js";
 import { drawServers } from "./server_table.js";
 import { capitalize, drawResponses, drawGuide } from "./guide.js";
+import { drawHistory, setUpHistory } from "./history.js";
 import { drawList, setUpLists } from "./lists.js";
 
 const POLL_PERIOD = 1_000;
@@ -84,6 +85,7 @@ async function refresh() {
     if (canCut() && byId("circle").dataset.ids !== serverIds().join()) openStreams(onConflictLost);
     drawPage();
     drawList();
+    drawHistory();
     releaseAfterEpisode();
   }
   return isAuthorized;
@@ -140,6 +142,7 @@ function start() {
     onPress(action, () => controlServers(action, [...selected]));
   setUpDragging();
   setUpLists();
+  setUpHistory();
   byId("token-form").addEventListener("submit", submitToken);
   document.addEventListener("visibilitychange", onVisibilityChange);
   setInterval(animate, FRAME_PERIOD);

@@ -9,9 +9,9 @@ use std::time::Duration;
 use fantoccini::Locator;
 use fantoccini::key::Key;
 use quorate_server::{Rights, create_credential};
-use serde_json::json;
+use serde_json::{Value, json};
 use test_support::browser::{BROWSERS, Browser};
-use test_support::nodes::{Nodes, http};
+use test_support::nodes::{Nodes, http, quorate, stderr};
 use test_support::{temporary, until};
 
 use super::dev::{Dev, free_ports};
@@ -460,6 +460,116 @@ async fn the_page_shows_the_dashboard_only_with_an_access_token() {
     browser.client.refresh().await.unwrap();
     browser.wait_until("!byId('login').hidden && byId('cluster').hidden").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
+    browser.close().await;
+}
+
+/// Sends a request with the page's access token, and returns the body of its successful response.
+async fn call_from_page(browser: &Browser, method: &str, path: &str, body: Value) -> Value {
+    let script = format!("call(location.origin, '{method}', {}, {body}, 10000)", json!(path));
+    let response = browser.eval(&script).await;
+    assert_eq!(response["ok"], json!(true), "{method} {path}: {response}");
+    response["body"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_of_a_name_has_the_words_of_the_command_and_needs_no_mouse() {
+    const LONG_TTL_MS: u64 = 600_000;
+
+    let _turn = BROWSERS.read().await;
+    let rights = Rights { admin: true, ..Rights::none("ops".parse().unwrap()) };
+    let credential = create_credential(&rights);
+    let dir = temporary();
+    let file = dir.path().join("credentials");
+    fs::write(&file, credential.line).unwrap();
+    let nodes = Nodes::start(1, &["--credentials", file.to_str().unwrap()]);
+    let url = format!("http://127.0.0.1:{}", nodes.http_port(0));
+    let Some(browser) = Browser::visit(&url, &[]).await else { return };
+    let enter = async |css: &str, keys: &str| {
+        let field = browser.client.find(Locator::Css(css)).await.unwrap();
+        field.clear().await.unwrap();
+        field.send_keys(keys).await.unwrap();
+        browser.press(&[Key::Enter]).await;
+    };
+    browser.wait_until("!byId('login').hidden").await;
+    enter("#token", &credential.token).await;
+    browser.wait_until("leaderId() > 0 && !byId('cluster').hidden").await;
+
+    // The name has characters that mean something in markup, and in a URL.
+    let name = format!("{HOSTILE}/?#");
+    let encoded = browser.eval(&format!("encodeURIComponent({})", json!(name))).await;
+    let path = format!("/v1/cp/names/{}", encoded.as_str().unwrap());
+    let register = async |owner: &str, ttl_ms: u64, query: &str| {
+        let body = json!({ "owner": owner, "ttl_ms": ttl_ms });
+        let entry = call_from_page(&browser, "PUT", &format!("{path}{query}"), body).await;
+        format!("?token={}", entry["token"].as_str().unwrap())
+    };
+
+    // The first grant expires while the page shows it, although the name is then in no list.
+    enter("#history-name", &name).await;
+    wait_for_text(&browser, "history-summary", &format!("{name} is free. No grant")).await;
+    register("alice", 1_000, "").await;
+    wait_for_text(&browser, "grants", "expiry").await;
+    enter("#history-name", "..").await;
+    wait_for_text(&browser, "history-summary", "not a valid name").await;
+    assert_eq!(browser.eval("byId('grants').rows.length").await, json!(0));
+
+    let with_token = register("bob", LONG_TTL_MS, "").await;
+    call_from_page(&browser, "DELETE", &format!("{path}{with_token}"), Value::Null).await;
+    register(HOSTILE, LONG_TTL_MS, "").await;
+    call_from_page(&browser, "DELETE", &path, Value::Null).await;
+    register("carol", LONG_TTL_MS, "").await;
+    let with_token = register("dave", LONG_TTL_MS, "?takeover=true").await;
+    register("erin", LONG_TTL_MS, &with_token).await;
+
+    // The name in the list leads to its history, and takes the focus there.
+    wait_for_text(&browser, "entries", "erin").await;
+    browser.eval("byId('prefix').focus(), true").await;
+    tab_to(&browser, "#entries a").await;
+    browser.press(&[Key::Enter]).await;
+    wait_for_text(&browser, "history-summary", &format!("{name} is held by erin.")).await;
+    assert_eq!(browser.eval("document.activeElement.id").await, "history");
+    tab_to(&browser, "#history-table").await;
+
+    let cells = "[...byId('grants').rows].map((row) => [...row.cells].map((cell) => \
+        cell.querySelector('time')?.dateTime ?? cell.textContent))";
+    let rows: Vec<Vec<String>> = serde_json::from_value(browser.eval(cells).await).unwrap();
+    assert_eq!(
+        Vec::from_iter(rows.iter().map(|row| (row[0].as_str(), row[4].as_str()))),
+        [
+            ("alice", "expiry: its lease was not renewed"),
+            ("bob", "release by ops"),
+            (HOSTILE, "intervention by ops: it was deleted"),
+            ("carol", "intervention by ops: it was taken over"),
+            ("dave", "release by ops: handed over"),
+            ("erin", "still held"),
+        ]
+    );
+
+    // The command prints the same fencing tokens, times and words.
+    let token_file = dir.path().join("token");
+    fs::write(&token_file, &credential.token).unwrap();
+    let token_file = token_file.to_str().unwrap();
+    let output = quorate(&["history", &name, "--endpoints", &url, "--credential-file", token_file]);
+    assert!(output.status.success(), "{}", stderr(&output));
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let words = Vec::from_iter(printed.split_whitespace()).join(" ");
+    for row in &rows {
+        assert!(words.contains(&row[1..5].join(" ")), "{row:?} is not in {printed}");
+    }
+
+    // The bars follow each other in time, and that of the current grant grows.
+    let bars = "[...document.querySelectorAll('.grant-bar')].map((bar) => \
+        bar.getBoundingClientRect())";
+    let lefts = browser.eval(&format!("{bars}.map((box) => box.left)")).await;
+    let lefts: Vec<f64> = serde_json::from_value(lefts).unwrap();
+    assert!(lefts.is_sorted() && lefts[0] < lefts[5], "{lefts:?}");
+    let width = format!("{bars}[5].width");
+    browser.wait_until(&format!("{width} > {}", browser.eval(&width).await)).await;
+
+    browser.set_width(360).await;
+    let fits = "document.documentElement.scrollWidth <= innerWidth";
+    assert_eq!(browser.eval(fits).await, json!(true));
+    assert_eq!(browser.eval("window.ran ?? document.images.length").await, json!(0));
     browser.close().await;
 }
 
