@@ -122,6 +122,16 @@ pub(super) fn with_epoch(action: Action) -> Write {
     Write::new(vec![command(action)], Some(&text("team")), Some(epoch))
 }
 
+/// Returns the writes that give [`table`] a queue and a history.
+pub(super) fn waiter_and_past_holder() -> [Write; 2] {
+    let author = Some(Author { credential: Some(text("team")) });
+    let delete = Action::Unregister { name: text("billing"), token: None };
+    [
+        Write { waits: true, ..with_epoch(register("plain", "f", Some("w1"))) },
+        Write { author, ..with_epoch(delete) },
+    ]
+}
+
 /// Returns a table with something in each of its parts.
 pub(super) fn table() -> Table {
     let commands = [

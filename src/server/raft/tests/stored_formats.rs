@@ -14,7 +14,8 @@ use test_kit::variants;
 use test_support::temporary;
 
 use super::formats::{
-    add_frozen, id, join, log_entries, proposal, snapshot_content, snapshot_meta, table, with_epoch,
+    add_frozen, id, join, log_entries, proposal, snapshot_content, snapshot_meta, table,
+    waiter_and_past_holder, with_epoch,
 };
 use super::log_helpers::{all, close, open, open_with};
 use crate::env::system_disk::SystemDisk;
@@ -40,6 +41,9 @@ fn snapshots_and_backups_have_their_golden_bytes() {
             let unchanged = with_epoch(join("m", Some("w1"))).into();
             content.table.apply_log_command(&unchanged, &mut Events::default());
             assert_ne!(content.table, table(), "the epoch is recorded");
+            for write in waiter_and_past_holder() {
+                content.table.apply_log_command(&write.into(), &mut Events::default());
+            }
         }
         let table = content.table.clone();
 
@@ -72,7 +76,7 @@ fn snapshots_and_backups_have_their_golden_bytes() {
             (&*head.release, &*head.cluster, head.term, head.taken_at),
             ("0.1.0", "blue", 7, UnixMillis(9))
         );
-        assert_eq!((head.revision, read), (10, table));
+        assert_eq!((head.revision, read), (table.revision(), table));
     }
 }
 
