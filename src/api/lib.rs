@@ -104,7 +104,7 @@ pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, HeartbeatBody, PositionBody, StateBody};
 pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
-pub use crate::wire::guard::GuardBody;
+pub use crate::wire::guard::{GuardBody, InvalidGuard};
 pub use crate::wire::history::{HistoryBody, PastGrantBody};
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::history::EndCause;
+use super::history::{EndCause, PastReason};
 use super::ident::{Group, LeaseId, Name};
 use super::token::{Position, Revision, Token};
 
@@ -140,6 +140,18 @@ pub enum EndReason {
     LeaseRevoked,
     /// The grant lost a conflict to the grant with this fencing token.
     Conflict { winner: Token },
+}
+
+impl EndReason {
+    /// Returns the reason as a history records it. A conflict exists only in `ap`, which has none.
+    pub fn in_history(&self) -> Option<PastReason> {
+        match self {
+            Self::Given => Some(PastReason::Unregistered),
+            Self::LeaseRevoked => Some(PastReason::LeaseRevoked),
+            Self::LeaseExpired => Some(PastReason::LeaseExpired),
+            Self::Conflict { .. } => None,
+        }
+    }
 }
 
 impl Change {

@@ -7,7 +7,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, UnixMillis};
-use super::event::EndReason;
 use super::ident::{CredentialName, Owner};
 use super::token::Token;
 
@@ -72,16 +71,4 @@ pub enum PastReason {
     LeaseExpired,
     /// A takeover or a handover created another grant.
     Replaced,
-}
-
-impl PastReason {
-    /// Returns the reason of a deletion that a watch reports. A conflict exists only in `ap`.
-    pub fn of(reason: &EndReason) -> Option<Self> {
-        match reason {
-            EndReason::Given => Some(Self::Unregistered),
-            EndReason::LeaseRevoked => Some(Self::LeaseRevoked),
-            EndReason::LeaseExpired => Some(Self::LeaseExpired),
-            EndReason::Conflict { .. } => None,
-        }
-    }
 }

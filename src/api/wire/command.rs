@@ -20,7 +20,6 @@ use serde_json::value::RawValue;
 use super::guard::GuardBody;
 use super::json::{is_false, raw};
 use crate::model::command::{Action, Condition};
-use crate::model::guard::GUARDS_MAX;
 use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name};
 use crate::model::token::{Revision, Token};
 
@@ -45,18 +44,6 @@ pub enum InvalidCommand {
          `ttl_ms`"
     )]
     TtlInBatch,
-    /// The guard on this name has no condition, or several.
-    #[error("the guard on {:?} needs exactly one of token, revision and absent: true", .0.as_str())]
-    Guard(Name),
-    /// A write has more than [`GUARDS_MAX`] guards.
-    #[error("a write may have at most {GUARDS_MAX} guards")]
-    TooManyGuards,
-    /// A write in `ap` has guards.
-    #[error(
-        "guards are only valid in cp, because an ap server cannot know whether another one has \
-         changed the name: keep both the guarded name and the data in cp"
-    )]
-    GuardInAp,
 }
 
 /// The reason why the condition of a registration is invalid.

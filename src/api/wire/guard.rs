@@ -5,11 +5,30 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::command::InvalidCommand;
 use super::json::is_false;
 use crate::model::guard::{GUARDS_MAX, Guard};
-use crate::model::ident::Mode;
+use crate::model::ident::{IdentError, Mode, Name};
 use crate::model::token::{Revision, Token};
+
+/// The reason why the guards of a write are invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidGuard {
+    /// A name, fencing token or revision is invalid.
+    #[error("{0}")]
+    Ident(#[from] IdentError),
+    /// The guard on this name has no condition, or several.
+    #[error("the guard on {:?} needs exactly one of token, revision and absent: true", .0.as_str())]
+    Condition(Name),
+    /// The write has more than [`GUARDS_MAX`] guards.
+    #[error("a write may have at most {GUARDS_MAX} guards")]
+    TooMany,
+    /// The write is in `ap`.
+    #[error(
+        "guards are only valid in cp, because an ap server cannot know whether another one has \
+         changed the name: keep both the guarded name and the data in cp"
+    )]
+    InAp,
+}
 
 /// A condition on a name. It has exactly one of `token`, `revision` and `absent`, and needs the
 /// permission to read the name.
@@ -33,17 +52,17 @@ pub struct GuardBody<'a> {
 
 impl GuardBody<'_> {
     /// Validates the guards of a write in this mode.
-    pub fn parse_all(mode: Mode, bodies: &[Self]) -> Result<Vec<Guard>, InvalidCommand> {
+    pub fn parse_all(mode: Mode, bodies: &[Self]) -> Result<Vec<Guard>, InvalidGuard> {
         if mode == Mode::Ap {
-            return Err(InvalidCommand::GuardInAp);
+            return Err(InvalidGuard::InAp);
         }
         if bodies.len() > GUARDS_MAX {
-            return Err(InvalidCommand::TooManyGuards);
+            return Err(InvalidGuard::TooMany);
         }
         bodies.iter().map(Self::parse).collect()
     }
 
-    fn parse(&self) -> Result<Guard, InvalidCommand> {
+    fn parse(&self) -> Result<Guard, InvalidGuard> {
         let name = self.name.parse()?;
         match (&self.token, &self.revision, self.absent) {
             (Some(token), None, false) => Ok(Guard::Token(name, Token::parse(Mode::Cp, token)?)),
@@ -51,7 +70,7 @@ impl GuardBody<'_> {
                 Ok(Guard::Revision(name, Revision::parse(Mode::Cp, revision)?))
             }
             (None, None, true) => Ok(Guard::Absent(name)),
-            _ => Err(InvalidCommand::Guard(name)),
+            _ => Err(InvalidGuard::Condition(name)),
         }
     }
 }

@@ -250,7 +250,7 @@ fn change_line(revision: &Revision, change: &Change) -> String {
             format!("{}  {}", entry_line(revision, "updated", entry), entry.meta.as_str())
         }
         Change::Ended { entry, reason, cause } => {
-            let end = match (PastReason::of(reason), cause) {
+            let end = match (reason.in_history(), cause) {
                 (Some(reason), Some(cause)) => describe_cause(reason, cause),
                 _ => describe_end(reason).to_owned(),
             };

@@ -129,7 +129,8 @@ impl HttpRequest {
         &self,
         bodies: Option<&[GuardBody]>,
     ) -> Result<Option<Vec<Guard>>, RequestError> {
-        Ok(bodies.map(|bodies| GuardBody::parse_all(self.mode, bodies)).transpose()?)
+        let guards = bodies.map(|bodies| GuardBody::parse_all(self.mode, bodies)).transpose();
+        guards.map_err(|error| RequestError::malformed(error.to_string()))
     }
 
     /// Rejects a write that needs cluster version 4 before the upgrade. The leader would reject it

@@ -95,9 +95,6 @@ impl From<InvalidCommand> for RequestError {
             }
             InvalidCommand::Ident(_)
             | InvalidCommand::Condition(_)
-            | InvalidCommand::Guard(_)
-            | InvalidCommand::TooManyGuards
-            | InvalidCommand::GuardInAp
             | InvalidCommand::TtlInBatch => Self::malformed(error.to_string()),
         }
     }

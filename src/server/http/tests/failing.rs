@@ -101,6 +101,14 @@ impl Registry for Broken {
         Err(QueryFailure(self.reason().await))
     }
 
+    async fn history(
+        &self,
+        _: &Name,
+        _: &QueryOptions,
+    ) -> Result<Reply<quorate_api::NameHistory>, QueryFailure> {
+        Err(QueryFailure(self.reason().await))
+    }
+
     async fn batch(
         &self,
         _: Vec<Action>,

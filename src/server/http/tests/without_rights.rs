@@ -137,7 +137,9 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
 
                 // The control: the request is valid, and only the credential has stopped it.
                 let admin_status = call(&api, Some(&admin.token), &method, path, prefix).await;
-                assert!(!matches!(admin_status, 400..=405 | 422), "{route}: {admin_status}");
+                let is_for_cp_only = path.ends_with("/history") && prefix.ends_with("/ap");
+                let is_rejected = matches!(admin_status, 400..=405 | 422);
+                assert_eq!(is_rejected, is_for_cp_only, "{route}: {admin_status}");
                 reached_by_admin += usize::from(!asked().is_empty() && status == 403);
             }
         }

@@ -168,7 +168,7 @@ impl Table {
             for change in &mut set.changes {
                 let (entry, reason, cause) = match change {
                     Change::Ended { entry, reason, cause } if *reason == origin.reason => {
-                        let Some(reason) = PastReason::of(reason) else { continue };
+                        let Some(reason) = reason.in_history() else { continue };
                         (&*entry, reason, Some(cause))
                     }
                     Change::Registered { previous: Some(entry), .. } => {
