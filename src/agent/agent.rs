@@ -19,16 +19,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::Mode;
 use quorate_client::Client;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::budget::AgentBudget;
 use crate::catalog::{self, Catalog, Catalogs, Followed};
 use crate::config::Config;
-use crate::consul::{self, ConsulApi, DefinitionLoader};
+use crate::consul::{self, ConsulApi, DefinitionLoader, LastReads};
 use crate::dns::{DnsRuntime, DnsSockets, Zone};
 use crate::listener::listen;
 use crate::machine;
@@ -38,6 +39,8 @@ use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations, defa
 /// Maximum time for which one step of the startup may delay the Consul port. A slower step is
 /// completed by a background task.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time by which a request to the servers may delay the agent's stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An agent whose ports are open.
 #[derive(Debug)]
@@ -48,6 +51,8 @@ pub struct Agent {
     consul: Option<ConsulPort>,
     /// The signal that makes the loader read the configuration files again.
     reload: Arc<Notify>,
+    /// The signal that the agent is about to stop. A task subscribes until it is prepared.
+    stopping: watch::Sender<bool>,
 }
 
 /// A port or a file that cannot be opened.
@@ -73,7 +78,14 @@ impl Agent {
             Some(address) => Some(ConsulPort::open(address, &config)?),
             None => None,
         };
-        Ok(Self { client, config, dns, consul, reload: Arc::default() })
+        Ok(Self {
+            client,
+            config,
+            dns,
+            consul,
+            reload: Arc::default(),
+            stopping: watch::Sender::new(false),
+        })
     }
 
     /// Returns the addresses for DNS, with the ports that were chosen.
@@ -97,6 +109,16 @@ impl Agent {
         move || reload.notify_one()
     }
 
+    /// Returns a future that prepares a running agent for an orderly stop, within a second. Unless
+    /// the agent returns in time, its services then leave the catalog, instead of becoming critical.
+    pub fn prepare_stop(&self) -> impl Future<Output = ()> + use<> {
+        let stopping = self.stopping.clone();
+        async move {
+            stopping.send_replace(true);
+            let _ = timeout(STOP_TIMEOUT, stopping.closed()).await;
+        }
+    }
+
     /// Serves until the future is dropped, even if no server is reachable.
     ///
     /// # Panics
@@ -108,6 +130,7 @@ impl Agent {
         let metrics = Arc::new(Metrics::new());
         let service_client = self.service_client();
         let catalogs = self.start_catalogs(&mut parts);
+        let indexes_path = self.state_path("indexes");
 
         // DNS starts first, because it depends on none of the steps below.
         let zone = Arc::new(Zone::new(&self.config, catalogs.clone(), metrics.clone()));
@@ -131,8 +154,13 @@ impl Agent {
             metrics.clone(),
         ));
 
-        let registrar =
-            Registrar::new(service_client, self.config.clone(), catalogs.services.clone(), saved);
+        let registrar = Registrar::new(
+            with_critical_members(service_client),
+            self.config.clone(),
+            catalogs.services.clone(),
+            saved,
+            self.stopping,
+        );
         let registrar = Arc::new(registrar);
         parts.spawn(registrar.clone().run(file));
 
@@ -143,7 +171,12 @@ impl Agent {
         parts.spawn(loader.run(self.reload, loaded));
         let _ = timeout(START_TIMEOUT, first_load).await;
 
-        let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
+        let last_reads = Arc::new(LastReads::load(indexes_path));
+        parts.spawn(last_reads.clone().keep_saved());
+        let _last_save = SaveOnDrop(last_reads.clone());
+
+        let api =
+            ConsulApi::new(self.client, self.config, catalogs, registrar, metrics, last_reads);
         let api = Arc::new(api);
         if let Some(listener) = metrics_listener {
             parts.spawn(consul::serve_metrics(listener, api.clone()));
@@ -178,17 +211,37 @@ impl Agent {
     ) -> Arc<Catalog> {
         let catalog = Arc::new(Catalog::new(self.config.catalog, followed));
         let prefixes = self.config.prefixes.clone();
-        let file = if followed == Followed::Names { None } else { self.catalog_path() };
-        parts.spawn(catalog::follow(client, followed, prefixes, file, catalog.clone()));
+        let file = if followed == Followed::Names { None } else { self.state_path("catalog") };
+        parts.spawn(catalog::follow(
+            with_critical_members(client),
+            followed,
+            prefixes,
+            file,
+            catalog.clone(),
+        ));
         catalog
     }
 
-    /// Returns the file for the copy of the services, which is beside that of the registrations.
-    fn catalog_path(&self) -> Option<PathBuf> {
+    /// Returns the file with this extension beside that of the registrations.
+    fn state_path(&self, extension: &str) -> Option<PathBuf> {
         // The default is named after a port, so a restart would not find that of a random port.
         let address = self.config.consul.or(self.config.dns.first().copied());
         let default = address.filter(|address| address.port() != 0).map(default_path);
-        Some(self.config.registrations.clone().or(default)?.with_added_extension("catalog"))
+        Some(self.config.registrations.clone().or(default)?.with_added_extension(extension))
+    }
+}
+
+/// Returns a client that also reads the members that are critical, which only `cp` keeps.
+fn with_critical_members(client: Client) -> Client {
+    if client.mode() == Mode::Cp { client.with_hidden() } else { client }
+}
+
+/// Saves the indexes of the last second when the agent stops.
+struct SaveOnDrop(Arc<LastReads>);
+
+impl Drop for SaveOnDrop {
+    fn drop(&mut self) {
+        self.0.save();
     }
 }
 

@@ -11,9 +11,10 @@
 //! | registrations | 1/8 |
 //! | DNS connections | 1/16 |
 //! | pages of keys | 1/16 |
+//! | large values and transactions | 1/16 |
 //! | requests to the servers | 1/32 for blocking queries, and 1/32 for the others |
 //!
-//! The remaining 3/16 are left for the copy of the registry, whose size the servers decide.
+//! The remaining 2/16 are left for the copy of the registry, whose size the servers decide.
 
 use crate::config::Config;
 
@@ -45,7 +46,7 @@ pub(crate) struct AgentBudget {
     /// Maximum number of concurrent requests to the servers. It applies separately to blocking
     /// queries and to other requests.
     pub server_requests: usize,
-    /// Maximum number of pages of keys that are read concurrently.
+    /// Maximum number of pages of keys that are read concurrently, and separately of large values.
     pub pages: usize,
     /// Bytes of registered services and their checks.
     pub registration_bytes: usize,

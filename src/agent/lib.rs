@@ -47,6 +47,6 @@ pub use crate::catalog::{CatalogMode, FRESHNESS, Host, InvalidCatalogMode, Inval
 pub use crate::config::{AdvertisedAddress, Config, DnsName, InvalidDnsName};
 pub use crate::consul::{DefinitionReport, DefinitionVerdict, check_definitions};
 pub use crate::health::{
-    HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects,
-    Thresholds,
+    GrpcProbe, HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult,
+    Redirects, Thresholds,
 };

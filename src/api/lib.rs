@@ -62,12 +62,12 @@ pub use crate::model::event::{
 pub use crate::model::guard::{GUARDS_MAX, Guard};
 pub use crate::model::history::{EndCause, EndKind, NameHistory, PastGrant, PastReason};
 pub use crate::model::ident::{
-    CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX, Member,
-    Meta, Mode, Name, NodeId, Owner, RecordId, SERVERS_MAX, portable_json,
+    CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LARGE_META_LEN_MAX, LeaseId,
+    META_LEN_MAX, Member, Meta, Mode, Name, NodeId, Owner, RecordId, SERVERS_MAX, portable_json,
 };
 pub use crate::model::lease::{
-    KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseInfo, LeaseStatus, TTL_MS_MAX, TTL_MS_MIN,
-    TokenDigest,
+    KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LINGERING_ENTRIES_MAX, LeaseInfo, LeaseStatus,
+    LeaseTerms, TTL_MS_MAX, TTL_MS_MIN, TokenDigest,
 };
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{DeleteOutcome, HiddenOwner, Outcome, Rejection};
@@ -115,10 +115,10 @@ pub use crate::wire::lookup::{
     FoundBody, LOOKUP_LEN_MAX, LookupBody, LookupResultBody, LookupResultsBody,
 };
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
+pub use crate::wire::outcome::{outcome_status, rejection_code};
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
     CODE_TABLE, Code, CodeKind, CodeRow, FailureOutcome, REDIRECT_STATUS, format_code_table,
-    outcome_status, rejection_code,
 };
 pub use crate::wire::usage::{
     ConnectionUsage, CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody,
@@ -134,7 +134,7 @@ pub mod batch {
 
 /// Decodes data that a server validated before committing it.
 pub mod committed {
-    pub use crate::model::committed::decode;
+    pub use crate::model::committed::{decode, is_decoding};
 }
 
 /// Writes and reads the events of a watch.
@@ -145,8 +145,8 @@ pub mod event {
 /// Response headers.
 pub mod header {
     pub use crate::wire::header::{
-        ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, INCARNATION, MODE, NODE, PEERS, RESERVED, REVISION,
-        STALENESS_MS, SURE, WAIT, parse_share,
+        ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, HIDDEN, INCARNATION, LARGE_META, MODE, NODE, PEERS,
+        RESERVED, REVISION, STALENESS_MS, SURE, WAIT, parse_share,
     };
 }
 

@@ -294,7 +294,7 @@ impl Client {
         self.with_options(CallOptions { min_revision: Some(revision), ..self.options.clone() })
     }
 
-    /// `ap`: includes hidden entries, whose lease is kept alive on an unreachable node.
+    /// Includes [hidden](quorate_api::Entry::hidden) entries in queries, and in watches of `cp`.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_hidden(&self) -> Self {
         self.with_options(CallOptions { include_hidden: true, ..self.options.clone() })

@@ -24,8 +24,8 @@ use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
-    LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX, Position,
-    Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    LeaseEpoch, LeaseId, LeaseTerms, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX,
+    Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -283,6 +283,10 @@ pub struct CommandOptions {
     pub keeps_metadata: bool,
     /// `cp`: whether a registration joins the queue of a name that is taken.
     pub waits: bool,
+    /// `cp`: whether members join as hidden (protocol C24).
+    pub hides_members: bool,
+    /// `cp`: the terms of the lease that the command creates or finds (protocol C24).
+    pub terms: Option<LeaseTerms>,
 }
 
 impl CommandOptions {
@@ -299,6 +303,8 @@ impl CommandOptions {
             guards: None,
             keeps_metadata: false,
             waits: false,
+            hides_members: false,
+            terms: None,
         }
     }
 }
@@ -313,14 +319,23 @@ pub struct QueryOptions {
     /// The revision that this node must have applied. Otherwise the query fails with
     /// [`FailureReason::Behind`].
     pub min_revision: Option<Position>,
-    /// `ap`: whether to include hidden entries, whose leases are tracked only by unreachable nodes.
+    /// Whether to include [hidden](Entry::hidden) entries.
     pub include_hidden: bool,
+    /// `cp`: whether to return large metadata. By default, only lookups do.
+    pub large_meta: Option<bool>,
 }
 
 impl QueryOptions {
     /// Returns the default options for a consistency.
     pub fn new(deadline: Instant, consistency: Consistency) -> Self {
-        Self { deadline, consistency, forward: true, min_revision: None, include_hidden: false }
+        Self {
+            deadline,
+            consistency,
+            forward: true,
+            min_revision: None,
+            include_hidden: false,
+            large_meta: None,
+        }
     }
 }
 
@@ -356,16 +371,8 @@ pub const REJECTED_META_LEN_MAX: usize = 1 << 20;
 pub fn limit_rejected_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
     let mut len = 0;
     for outcome in outcomes {
-        let Outcome::Rejected(
-            Rejection::NameTaken { current }
-            | Rejection::NameExists { current }
-            | Rejection::MemberLeased { current }
-            | Rejection::TokenStale { current: Some(current) }
-            | Rejection::RevisionStale { current: Some(current) },
-        ) = outcome
-        else {
-            continue;
-        };
+        let Outcome::Rejected(rejection) = outcome else { continue };
+        let Some(current) = rejection.current_mut() else { continue };
 
         len += current.meta.size();
         if len > REJECTED_META_LEN_MAX {

@@ -66,6 +66,10 @@ pub(crate) struct SharedMember {
     pub own_tags: Value,
     /// The metadata that each other registration would have as a member of its own.
     pub others: Vec<Value>,
+    /// The same for the critical registrations of a member that has a healthy one. They are apart,
+    /// because an agent of 0.6.0 takes all others for healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub critical: Vec<Value>,
 }
 
 impl SharedMember {

@@ -15,13 +15,35 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use quorate_api::host::split_address;
-use quorate_api::{Group, Member, Meta};
+use quorate_api::{Entry, Group, Member, Meta};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::details::{InstanceDetails, SharedMember, Weights};
 use super::host::Host;
 use crate::health::HealthStatus;
+
+/// The standing of a member in `cp`. Its instances are critical unless it is `Shown`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Standing {
+    Shown,
+    /// It has joined as hidden, because all its instances fail their checks.
+    Hidden,
+    /// Its lease has expired, because its agent or its machine is dead.
+    Lingering,
+}
+
+impl Standing {
+    pub(super) fn of(entry: &Entry) -> Self {
+        match (entry.lingering, entry.hidden) {
+            (true, _) => Self::Lingering,
+            (false, true) => Self::Hidden,
+            (false, false) => Self::Shown,
+        }
+    }
+}
 
 /// One instance of a service. This decoded form exists only briefly, for example while a response
 /// is written.
@@ -39,6 +61,7 @@ pub(crate) struct Instance {
     pub meta: BTreeMap<String, String>,
     /// Present if the instance was registered with an agent.
     pub details: Option<Box<InstanceDetails>>,
+    pub standing: Standing,
 }
 
 impl Instance {
@@ -50,7 +73,9 @@ impl Instance {
         }
 
         let mut meta = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
-        let Some(SharedMember { own_tags, others }) = read_field(&meta, SharedMember::KEY) else {
+        let Some(SharedMember { own_tags, others, critical }) =
+            read_field(&meta, SharedMember::KEY)
+        else {
             return Vec::from_iter(Self::parse(service, member, meta));
         };
 
@@ -61,7 +86,7 @@ impl Instance {
         // One agent publishes all ids of a member. Without this rule, a few bytes of metadata could
         // stand for a whole instance, or for a whole node in the copy's index of machines.
         let mut instances = Vec::new();
-        for other_meta in others {
+        for other_meta in others.into_iter().chain(critical) {
             if let Some(other) = Self::parse(service, member, other_meta)
                 && other.details.is_some()
                 && other.agent() == newest.agent()
@@ -105,6 +130,7 @@ impl Instance {
             tags,
             meta,
             details,
+            standing: Standing::Shown,
         })
     }
 
@@ -142,10 +168,14 @@ impl Instance {
         self.details.as_ref()?.tagged_addresses.get(tag)?.address.parse().ok()
     }
 
-    /// Returns whether no check has a warning. A critical instance is not a member at all.
+    /// Returns the worst status of the checks in the metadata.
+    pub fn worst_check(&self) -> HealthStatus {
+        let checks = self.details.iter().flat_map(|details| &details.checks);
+        checks.map(|check| check.status).max().unwrap_or(HealthStatus::Passing)
+    }
+
     pub fn is_passing(&self) -> bool {
-        let Some(details) = &self.details else { return true };
-        details.checks.iter().all(|check| check.status == HealthStatus::Passing)
+        self.standing == Standing::Shown && self.worst_check() == HealthStatus::Passing
     }
 
     pub fn weights(&self) -> Weights {

@@ -9,8 +9,9 @@ use std::net::IpAddr;
 use quorate_api::{Group, Member, Meta};
 
 use super::host::Host;
-use super::instance::Instance;
+use super::instance::{Instance, Standing};
 use super::tags::TagSet;
+use crate::health::HealthStatus;
 
 /// A member with at least one instance.
 ///
@@ -28,6 +29,7 @@ pub(crate) struct CatalogMember {
     pub port: u16,
     /// Present if the member was registered with an agent.
     pub node: Option<Box<AgentNode>>,
+    pub standing: Standing,
     pub(super) meta: Meta,
     /// One summary for each of [`CatalogMember::instances`], in the same order.
     summaries: Box<[InstanceSummary]>,
@@ -48,16 +50,30 @@ pub(crate) struct InstanceSummary {
     pub second_ip: Option<IpAddr>,
     /// The weight in SRV records.
     pub weight: u16,
+    is_critical: bool,
+}
+
+impl InstanceSummary {
+    /// Returns whether the instance has all these tags, and none of its checks is critical.
+    pub fn serves(&self, tags: &[&str]) -> bool {
+        !self.is_critical && self.tags.contains_all(tags)
+    }
 }
 
 impl CatalogMember {
     /// Returns None if the member stands for no instance.
-    pub(super) fn new(service: &Group, member: &Member, meta: &Meta) -> Option<Self> {
+    pub(super) fn new(
+        service: &Group,
+        member: &Member,
+        meta: &Meta,
+        standing: Standing,
+    ) -> Option<Self> {
         let instances = Instance::expand(service, member, meta);
         let summaries = instances.iter().map(|instance| InstanceSummary {
             tags: TagSet::new(&instance.tags),
             second_ip: instance.second_ip(),
             weight: instance.weight(),
+            is_critical: instance.worst_check() == HealthStatus::Critical,
         });
         let summaries = summaries.collect();
 
@@ -66,12 +82,18 @@ impl CatalogMember {
         let node = details.map(|details| {
             Box::new(AgentNode { name: details.node, address: details.node_address })
         });
-        Some(Self { service, member, host, port, node, meta: meta.clone(), summaries })
+        Some(Self { service, member, host, port, node, standing, meta: meta.clone(), summaries })
     }
 
     /// Decodes all instances, in the order of their ids.
     pub fn instances(&self) -> Vec<Instance> {
-        Instance::expand(&self.service, &self.member, &self.meta)
+        self.expand(&self.meta)
+    }
+
+    fn expand(&self, meta: &Meta) -> Vec<Instance> {
+        let mut instances = Instance::expand(&self.service, &self.member, meta);
+        instances.iter_mut().for_each(|instance| instance.standing = self.standing);
+        instances
     }
 
     /// Decodes the instances that have all these tags.
@@ -89,10 +111,14 @@ impl CatalogMember {
         tags.is_empty() || self.summaries.iter().any(|summary| summary.tags.contains_all(tags))
     }
 
-    /// Returns whether the catalog would show the same if the member had this metadata.
-    pub fn is_described_by(&self, meta: &Meta) -> bool {
-        self.meta == *meta
-            || self.instances() == Instance::expand(&self.service, &self.member, meta)
+    /// Returns whether one instance has all these tags, and is not critical.
+    pub fn serves(&self, tags: &[&str]) -> bool {
+        self.standing == Standing::Shown && self.summaries.iter().any(|it| it.serves(tags))
+    }
+
+    /// Returns whether the catalog would show the same if the member had this metadata and standing.
+    pub fn is_described_by(&self, meta: &Meta, standing: Standing) -> bool {
+        self.standing == standing && (self.meta == *meta || self.instances() == self.expand(meta))
     }
 
     /// Returns the name of the member's agent, or else its host.

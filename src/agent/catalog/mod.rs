@@ -50,7 +50,7 @@ pub(crate) use self::details::{
 };
 pub(crate) use self::follow::follow;
 pub use self::host::{Host, InvalidHost};
-pub(crate) use self::instance::Instance;
+pub(crate) use self::instance::{Instance, Standing};
 pub(crate) use self::member::CatalogMember;
 pub use self::staleness::FRESHNESS;
 pub(crate) use self::state::{CatalogState, Uncertain};
@@ -185,9 +185,9 @@ impl Catalog {
     }
 
     /// Records whether this agent wants one of its members to be listed, and with which metadata.
-    /// The catalog omits a withdrawn member immediately, even if no server can be reached.
-    pub fn set_wanted(&self, key: &(Group, Member), meta: Option<Meta>) {
-        self.change(|state| state.set_wanted(key, meta));
+    /// The catalog shows a member's withdrawal immediately, even if no server can be reached.
+    pub fn set_wanted(&self, key: &(Group, Member), wanted: Option<(Meta, Standing)>) {
+        self.change(|state| state.set_wanted(key, wanted));
     }
 
     /// Waits until `find` returns a value. `find` is called again only after a signal of

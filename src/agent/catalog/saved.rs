@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use super::demand::Subscription;
+use super::instance::Standing;
 use super::scope::Scope;
 use super::{Catalog, CatalogState};
 use crate::private_file::replace_private_file;
@@ -53,6 +54,9 @@ pub(super) struct SavedService {
     /// The lowest fencing token, which decides between groups that differ only in case.
     pub token: String,
     pub members: Vec<(Member, Meta)>,
+    /// The members that are not shown. An agent of 0.6.0 ignores them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub critical: Vec<(Member, Meta, Standing)>,
     /// The members that this agent has published. They may have failed since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub own: Vec<Member>,
@@ -63,6 +67,9 @@ impl Hash for SavedService {
         (&self.group, &self.token, &self.own).hash(hasher);
         for (member, meta) in &self.members {
             (member, meta.as_str()).hash(hasher);
+        }
+        for (member, meta, standing) in &self.critical {
+            (member, meta.as_str(), standing).hash(hasher);
         }
     }
 }

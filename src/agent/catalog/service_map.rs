@@ -13,6 +13,7 @@ use std::sync::Arc;
 use quorate_api::{Group, Member, Meta, Token};
 
 use super::demand::Subscription;
+use super::instance::Standing;
 use super::member::CatalogMember;
 use super::saved::SavedService;
 use crate::index::next_index;
@@ -33,12 +34,12 @@ pub(super) struct ServiceMap {
     /// The members in `services`, by each of their [`machine_keys`].
     machines: BTreeMap<String, BTreeSet<(Group, Member)>>,
     /// The members that this agent wants in the registry, with their metadata.
-    wanted: BTreeMap<(Group, Member), Meta>,
+    wanted: BTreeMap<(Group, Member), (Meta, Standing)>,
     /// The members in `services` that this agent has published.
     own: BTreeSet<(Group, Member)>,
-    /// The members in `own` that are not `wanted`. Lists omit them, because the registry cannot
-    /// report their failure during an outage.
-    withdrawn: BTreeSet<(Group, Member)>,
+    /// The members in `own` that should be gone or hidden, and what lists show in their place. The
+    /// registry cannot report their failure during an outage.
+    withdrawn: BTreeMap<(Group, Member), Option<Arc<CatalogMember>>>,
     /// The index of the last change of any service.
     index: u64,
     /// The index at which a service last became empty. All absent services report this index.
@@ -73,7 +74,7 @@ impl ServiceMap {
             machines: BTreeMap::new(),
             wanted: BTreeMap::new(),
             own: BTreeSet::new(),
-            withdrawn: BTreeSet::new(),
+            withdrawn: BTreeMap::new(),
             index,
             absent_index: index,
         }
@@ -107,25 +108,36 @@ impl ServiceMap {
     /// Returns all members, in the order of their services.
     pub fn all_members(&self) -> Vec<&Arc<CatalogMember>> {
         let members = self.services.values().flat_map(|service| service.members.values());
-        members.filter(|member| self.is_listed(member)).collect()
+        members.filter_map(|member| self.listed(member)).collect()
     }
 
-    fn is_listed(&self, member: &CatalogMember) -> bool {
-        self.withdrawn.is_empty()
-            || !self.withdrawn.contains(&(member.service.clone(), member.member.clone()))
+    /// Returns what lists show for a member.
+    fn listed<'a>(&'a self, member: &'a Arc<CatalogMember>) -> Option<&'a Arc<CatalogMember>> {
+        if self.withdrawn.is_empty() {
+            return Some(member);
+        }
+        let key = (member.service.clone(), member.member.clone());
+        self.withdrawn.get(&key).map_or(Some(member), Option::as_ref)
     }
 
     pub fn to_saved(&self) -> Vec<SavedService> {
         let mut saved = Vec::new();
         for (group, token) in self.spellings.values().flat_map(|spellings| &spellings.groups) {
-            let members = self.services[group].members.values();
-            let members = members.map(|it| (it.member.clone(), it.meta.clone())).collect();
+            let mut members = Vec::new();
+            let mut critical = Vec::new();
+            for it in self.services[group].members.values() {
+                match it.standing {
+                    Standing::Shown => members.push((it.member.clone(), it.meta.clone())),
+                    standing => critical.push((it.member.clone(), it.meta.clone(), standing)),
+                }
+            }
             let own = self.own.iter().filter(|(of, _)| of == group);
             let own = own.map(|(_, member)| member.clone()).collect();
             saved.push(SavedService {
                 group: group.clone(),
                 token: token.to_string(),
                 members,
+                critical,
                 own,
             });
         }
@@ -137,19 +149,16 @@ impl ServiceMap {
         self.services.get(group)?.members.get(member).map(Arc::as_ref)
     }
 
-    /// Returns the members of a service that have an instance with all these tags, in order.
+    /// Returns the selected members of a service, in order.
     pub fn members(
         &self,
         service: &str,
-        tags: &[&str],
+        is_selected: impl Fn(&CatalogMember) -> bool,
         loaded: &Subscription,
     ) -> Vec<&Arc<CatalogMember>> {
         let Some(service) = self.find(service, loaded) else { return Vec::new() };
-        service
-            .members
-            .values()
-            .filter(|member| member.has_tags(tags) && self.is_listed(member))
-            .collect()
+        let listed = service.members.values().filter_map(|member| self.listed(member));
+        listed.filter(|member| is_selected(member)).collect()
     }
 
     /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
@@ -172,14 +181,15 @@ impl ServiceMap {
         self.services.get(group)
     }
 
-    /// Returns the members with this host, node name or node address, given in lower case.
+    /// Returns the shown members with this host, node name or node address, given in lower case.
     pub fn members_at<'a>(
         &'a self,
         machine: &str,
     ) -> impl Iterator<Item = &'a CatalogMember> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
-        keys.map(|(group, member)| self.services[group].members[member].as_ref())
-            .filter(|member| self.is_listed(member))
+        keys.filter_map(|(group, member)| self.listed(&self.services[group].members[member]))
+            .map(Arc::as_ref)
+            .filter(|member| member.standing == Standing::Shown)
     }
 }
 
@@ -191,7 +201,7 @@ impl ServiceMap {
         let service = self.services.entry(group.clone()).or_default();
         if let Some(old) = service.members.insert(member.clone(), new.clone()) {
             // A member that rejoins under a new lease is not a change for a load balancer.
-            if old.is_described_by(&new.meta) {
+            if old.is_described_by(&new.meta, new.standing) {
                 return;
             }
             self.remove_derived(&old);
@@ -228,26 +238,40 @@ impl ServiceMap {
         self.remove_derived(&removed);
     }
 
-    /// Records the metadata with which this agent wants a member to be listed, or that it does not.
-    pub fn set_wanted(&mut self, key: &(Group, Member), meta: Option<Meta>) {
-        let has_changed = if let Some(meta) = meta {
-            self.wanted.insert(key.clone(), meta);
-            self.note_if_own(key);
-            self.withdrawn.remove(key)
-        } else {
-            self.wanted.remove(key);
-            self.own.contains(key) && self.withdrawn.insert(key.clone())
+    /// Records the way in which this agent wants a member to be listed, or that it does not.
+    pub fn set_wanted(&mut self, key: &(Group, Member), wanted: Option<(Meta, Standing)>) {
+        match wanted {
+            Some(wanted) => self.wanted.insert(key.clone(), wanted),
+            None => self.wanted.remove(key),
         };
-        if has_changed {
+        self.note_if_own(key);
+        if self.update_withdrawal(key) {
             self.raise_index(&key.0);
         }
+    }
+
+    /// Withdraws a member of this agent, or ends that. Returns whether lists may have changed.
+    fn update_withdrawal(&mut self, key: &(Group, Member)) -> bool {
+        let (group, member) = key;
+        let is_shown = self.member(group, member).is_some_and(|it| it.standing == Standing::Shown);
+        let replacement = match self.wanted.get(key) {
+            _ if !self.own.contains(key) => return false,
+            None => None,
+            Some((meta, Standing::Hidden)) if is_shown => {
+                CatalogMember::new(group, member, meta, Standing::Hidden).map(Arc::new)
+            }
+            Some(_) => return self.withdrawn.remove(key).is_some(),
+        };
+
+        let is_replaced = replacement.is_some();
+        !matches!(self.withdrawn.insert(key.clone(), replacement), Some(None) if !is_replaced)
     }
 
     /// Marks a member as published by this agent, if it is exactly the wanted one. Another agent
     /// may have published the same address.
     fn note_if_own(&mut self, key: &(Group, Member)) {
-        if let Some(meta) = self.wanted.get(key)
-            && self.member(&key.0, &key.1).is_some_and(|listed| listed.is_described_by(meta))
+        if let Some((meta, standing)) = self.wanted.get(key)
+            && self.member(&key.0, &key.1).is_some_and(|it| it.is_described_by(meta, *standing))
         {
             self.own.insert(key.clone());
         }
@@ -255,10 +279,8 @@ impl ServiceMap {
 
     /// Marks a member of a saved copy as published by this agent.
     pub fn restore_own(&mut self, key: (Group, Member)) {
-        if !self.wanted.contains_key(&key) {
-            self.withdrawn.insert(key.clone());
-        }
-        self.own.insert(key);
+        self.own.insert(key.clone());
+        self.update_withdrawal(&key);
     }
 
     /// Raises the index of a service, and of the list of all services.

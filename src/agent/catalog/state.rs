@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
 use super::host::OwnerAddress;
+use super::instance::Standing;
 use super::member::CatalogMember;
 use super::saved::{CopySource, SavedCopy, SavedService, SavingStatus};
 use super::scope::Scope;
@@ -185,8 +186,25 @@ impl CatalogState {
         service: &str,
         tags: &[&str],
     ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
+        self.select_members(service, |member| member.has_tags(tags))
+    }
+
+    /// Works like [`members`](Self::members), but ignores the instances that are critical.
+    pub fn serving_members(
+        &self,
+        service: &str,
+        tags: &[&str],
+    ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
+        self.select_members(service, |member| member.serves(tags))
+    }
+
+    fn select_members(
+        &self,
+        service: &str,
+        is_selected: impl Fn(&CatalogMember) -> bool,
+    ) -> Result<Vec<&Arc<CatalogMember>>, Uncertain> {
         self.check_complete()?;
-        let found = self.services.members(service, tags, &self.demand.loaded);
+        let found = self.services.members(service, is_selected, &self.demand.loaded);
 
         // An empty result denies that such instances exist, which needs more evidence.
         if found.is_empty() {
@@ -214,8 +232,8 @@ impl CatalogState {
         self.scope.contains_group(group.as_str())
     }
 
-    /// Returns the members with this host, node name or node address, given in lower case. The
-    /// result may be partial, because no evidence is checked.
+    /// Returns the shown members with this host, node name or node address, given in lower case.
+    /// The result may be partial, because no evidence is checked.
     pub fn members_at<'a>(
         &'a self,
         machine: &str,
@@ -349,16 +367,18 @@ impl CatalogState {
                     None => self.owners.remove(name),
                 };
             }
-            Holder::Member(group, member) => match CatalogMember::new(group, member, &entry.meta) {
-                Some(new) => self.services.insert(Arc::new(new), entry.token),
-                None => self.services.remove(group, member),
-            },
+            Holder::Member(group, member) => {
+                match CatalogMember::new(group, member, &entry.meta, Standing::of(entry)) {
+                    Some(new) => self.services.insert(Arc::new(new), entry.token),
+                    None => self.services.remove(group, member),
+                }
+            }
         }
     }
 
     /// See [`Catalog::set_wanted`](super::Catalog::set_wanted).
-    pub(super) fn set_wanted(&mut self, key: &(Group, Member), meta: Option<Meta>) {
-        self.services.set_wanted(key, meta);
+    pub(super) fn set_wanted(&mut self, key: &(Group, Member), wanted: Option<(Meta, Standing)>) {
+        self.services.set_wanted(key, wanted);
     }
 
     pub(super) fn remove(&mut self, holder: &Holder) {
@@ -425,11 +445,12 @@ impl CatalogState {
     /// Begins to serve a saved copy. Entries that an unsure server has already sent are newer.
     pub(super) fn restore(&mut self, saved: SavedCopy, mode: Mode) {
         debug_assert!(!self.is_complete, "a saved copy is restored over a complete one");
-        for SavedService { group, token, members, own } in saved.services {
+        for SavedService { group, token, members, critical, own } in saved.services {
             let Ok(token) = Token::parse(mode, &token) else { continue };
-            for (member, meta) in members {
+            let shown = members.into_iter().map(|(member, meta)| (member, meta, Standing::Shown));
+            for (member, meta, standing) in shown.chain(critical) {
                 if self.services.member(&group, &member).is_none()
-                    && let Some(new) = CatalogMember::new(&group, &member, &meta)
+                    && let Some(new) = CatalogMember::new(&group, &member, &meta, standing)
                 {
                     self.services.insert(Arc::new(new), token);
                     if own.contains(&member) {
@@ -468,6 +489,7 @@ mod tests {
             node: 1,
             since: UnixMillis(0),
             hidden: false,
+            lingering: false,
         }
     }
 

@@ -3,24 +3,19 @@
 //! Every handler receives the [`ConsulApi`]. The handlers of keys and sessions derive a
 //! [`Registry`] from it, which sends requests with the HTTP client's own access token. The servers
 //! therefore enforce that client's permissions, and not those of the agent.
-//!
-//! The [`ConsulApi`] also remembers a [`LastRead`] for each read of keys. Consul's clients expect
-//! an *index* with each response, which changes whenever the response does. The registry has no
-//! such number for a list or an absent key, because it keeps no trace of a deleted name. The agent
-//! makes one by comparing each result with the previous one.
 
-use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_api::{
     Action, ChangedBody, CredentialBody, NameSelection, Outcome, Query, QueryResult, Reply,
 };
-use quorate_client::{AccessToken, Call, CallError, Client};
+use quorate_client::{AccessToken, Call, CallError, CallOptions, Client};
 
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
 use super::coalescing::Coalescer;
+use super::last_reads::LastReads;
 use super::limits::{FairQueue, SharedLimits};
 use super::recent_lock::RecentLock;
 use super::response::{ApiError, HttpResponse};
@@ -31,10 +26,6 @@ use crate::index::next_index;
 use crate::listener::Connections;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationError, Requester};
-
-/// Maximum number of remembered reads. At the limit all are forgotten, which only causes one
-/// spurious wake-up of each blocking query.
-const REMEMBERED_READS_MAX: usize = 16_384;
 
 /// The state that all requests at the Consul port share.
 #[derive(Debug)]
@@ -54,20 +45,7 @@ pub(crate) struct ConsulApi {
     pub(super) first_index: u64,
     /// True once a server is known to require access tokens.
     servers_need_tokens: AtomicBool,
-    /// The last result of each read of keys, by the hash of its keys and its access token.
-    last_reads: Mutex<HashMap<u64, LastRead>>,
-}
-
-/// The last result of a read, without its data.
-#[derive(Clone, Debug)]
-pub(super) struct LastRead {
-    /// The hash of the keys and their values.
-    pub digest: u64,
-    /// The index of this result. It increases whenever the digest changes.
-    pub index: u64,
-    /// For a list, the result of a [`Registry::check_changed`] that preceded the read. The list is
-    /// current for as long as nothing has changed since that check.
-    pub check: Option<Arc<ChangedBody>>,
+    pub(super) last_reads: Arc<LastReads>,
 }
 
 /// The registry, with the rights of one client and never those of the agent.
@@ -101,6 +79,7 @@ impl ConsulApi {
         catalogs: Catalogs,
         registrar: Arc<Registrar>,
         metrics: Arc<Metrics>,
+        last_reads: Arc<LastReads>,
     ) -> Self {
         let budget = AgentBudget::of(&config);
         Self {
@@ -116,13 +95,15 @@ impl ConsulApi {
             recent_lock: RecentLock::default(),
             first_index: next_index(0),
             servers_need_tokens: AtomicBool::new(false),
-            last_reads: Mutex::default(),
+            last_reads,
         }
     }
 
-    /// Returns the registry as the client with this access token may use it.
+    /// Returns the registry as the client with this access token may use it. Its reads omit large
+    /// values.
     pub(super) fn registry<'a>(&'a self, token: &'a AccessToken) -> Registry<'a> {
-        Registry { client: self.client.clone(), token, queue: &self.limits.requests }
+        let options = CallOptions { large_meta: Some(false), ..self.client.options().clone() };
+        Registry { client: self.client.with_options(options), token, queue: &self.limits.requests }
     }
 
     /// Asks the servers for the rights of an access token, after waiting in the request queue.
@@ -182,31 +163,15 @@ impl ConsulApi {
         self.servers_need_tokens.store(true, Ordering::Relaxed);
         Ok(())
     }
-
-    pub(super) fn last_read(&self, read_id: u64) -> Option<LastRead> {
-        self.last_reads.lock().unwrap_or_else(PoisonError::into_inner).get(&read_id).cloned()
-    }
-
-    /// Remembers the result of a read, and returns its index. An unchanged result keeps its
-    /// previous index. A changed result gets a greater index, which is at least `result.index`.
-    pub(super) fn remember(&self, read_id: u64, mut result: LastRead) -> u64 {
-        let mut last_reads = self.last_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_reads.len() >= REMEMBERED_READS_MAX {
-            last_reads.clear();
-        }
-
-        let index = match last_reads.get(&read_id) {
-            Some(last) if last.digest == result.digest => last.index,
-            Some(last) => result.index.max(last.index + 1),
-            None => result.index,
-        };
-        result.index = index;
-        last_reads.insert(read_id, result);
-        index
-    }
 }
 
 impl Registry<'_> {
+    /// Returns a registry whose reads include large values. The caller needs a turn for them.
+    pub fn with_large_values(&self) -> Self {
+        let options = CallOptions { large_meta: Some(true), ..self.client.options().clone() };
+        Self { client: self.client.with_options(options), ..*self }
+    }
+
     /// Sends a request with the client's access token, after waiting in the queue.
     pub async fn call<'c, T, E: CallError>(&'c self, call: Call<'c, T, E>) -> Result<T, ApiError> {
         let _turn = self.queue.wait(self.token).await?;
@@ -223,7 +188,7 @@ impl Registry<'_> {
         self.call(Call::changed(self.client.mode(), names, since)).await
     }
 
-    async fn rights(&self) -> Result<CredentialBody, ApiError> {
+    pub async fn rights(&self) -> Result<CredentialBody, ApiError> {
         self.call(Call::credential()).await
     }
 

@@ -18,7 +18,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use serde::{Serialize, Serializer};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The longest response that is covered by its connection's memory allowance. Any single key fits.
+/// The longest response that is covered by its connection's memory allowance.
 pub(super) const SHORT_LEN_MAX: usize = 24 * 1024;
 /// The length of a chunk in bytes. hyper drops a body, and thus frees its room, as soon as it has
 /// taken the last chunk. Small chunks limit how much is still unsent at that point.

@@ -8,8 +8,8 @@
 //! Machines that were cloned from one image share a node name, and Traefik keeps only one instance
 //! for each node name and service id. A response therefore names such machines by their addresses.
 //!
-//! A critical instance has left its group, and is not listed. Only the lists of checks add the
-//! critical instances of this machine, which they take from the agent's own registrations.
+//! The lists of checks take the critical instances of this machine from the agent's registrations,
+//! because in `ap` those have left their groups.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use super::api::ConsulApi;
 use super::body::{JsonWriter, LazyArray, LazyObject, ResponseBody, TooLong};
 use super::catalog_query::{CatalogQuery, Listing};
 use super::shapes::{Shapes, checks_of, node_check};
-use crate::catalog::{CatalogMember, CheckSummary, Host, Instance, TagSet};
+use crate::catalog::{CatalogMember, CheckSummary, Host, Instance, Standing, TagSet};
 use crate::config::Config;
 use crate::registrations::RegistrationTable;
 
@@ -40,6 +40,8 @@ struct Renderer<'a> {
 struct NodeNames<'a> {
     /// The names that agents with different addresses have.
     shared: BTreeSet<&'a str>,
+    /// The address of a live agent with each name. It keeps that name if the other one is dead.
+    live: BTreeMap<&'a str, Host>,
     /// The address of this machine, which keeps its name so that its programs find themselves.
     own_address: Option<Host>,
 }
@@ -47,28 +49,28 @@ struct NodeNames<'a> {
 impl<'a> NodeNames<'a> {
     fn new(config: &'a Config, members: &'a [Arc<CatalogMember>]) -> Self {
         let own_address = config.advertise.get();
-        let mut addresses = BTreeMap::new();
-        addresses.extend(own_address.as_ref().map(|own| (config.node_name.as_str(), own)));
+        let mut live = BTreeMap::new();
+        live.extend(own_address.clone().map(|own| (config.node_name.as_str(), own)));
 
         let mut shared = BTreeSet::new();
-        for node in members.iter().filter_map(|member| member.node.as_deref()) {
+        let alive = members.iter().filter(|member| member.standing != Standing::Lingering);
+        for node in alive.filter_map(|member| member.node.as_deref()) {
             if let Some(address) = &node.address
-                && *addresses.entry(&node.name).or_insert(address) != address
+                && live.entry(&node.name).or_insert_with(|| address.clone()) != address
             {
                 shared.insert(node.name.as_str());
             }
         }
-        Self { shared, own_address }
+        Self { shared, live, own_address }
     }
 
     fn of<'m>(&self, member: &'m CatalogMember) -> Cow<'m, str> {
         let name = member.node_name();
         let address = member.node_address();
-        if self.shared.contains(&*name) && Some(address) != self.own_address.as_ref() {
-            Cow::Owned(address.to_string())
-        } else {
-            name
-        }
+        let is_superseded = member.standing == Standing::Lingering
+            && self.live.get(&*name).is_some_and(|live| live != address);
+        let is_shared = self.shared.contains(&*name) && Some(address) != self.own_address.as_ref();
+        if is_superseded || is_shared { Cow::Owned(address.to_string()) } else { name }
     }
 }
 
@@ -104,7 +106,9 @@ pub(super) fn write_body(
             writer.array(renderer.instances().map(|instance| shapes.health_entry(&instance)))
         }
         Listing::Checks(_) => renderer.write_checks(writer, |check| !check.is_of_node),
-        Listing::ChecksInState("any") => renderer.write_checks(writer, |_| true),
+        Listing::ChecksInState("any") | Listing::NodeChecks(_) => {
+            renderer.write_checks(writer, |_| true)
+        }
         Listing::ChecksInState(state) => {
             renderer.write_checks(writer, |check| check.status.as_str() == state)
         }
@@ -120,7 +124,7 @@ fn select<'a>(
     names: &NodeNames<'_>,
 ) -> Vec<&'a CatalogMember> {
     let mut selected = members.iter().map(Arc::as_ref).collect::<Vec<_>>();
-    if let Listing::Node(node) = query.listing {
+    if let Listing::Node(node) | Listing::NodeChecks(node) = query.listing {
         selected.retain(|member| names.of(member).eq_ignore_ascii_case(node));
     }
 
@@ -223,7 +227,8 @@ impl Renderer<'_> {
         let own_node = &self.api.config.node_name;
         let own_checks = self.api.registrar.read(RegistrationTable::machine_checks);
         let mut seen_node_checks = BTreeSet::new();
-        for check in [node_check()].into_iter().chain(own_checks) {
+        for check in [node_check()].into_iter().chain(own_checks).filter(|_| self.shows_own_node())
+        {
             if is_wanted(&check) {
                 writer.push(&self.shapes.check(own_node, &check, None))?;
             }
@@ -248,13 +253,17 @@ impl Renderer<'_> {
     /// Spring and Steeltoe look for their own maintenance among the former.
     fn instances_with_critical(&self) -> impl Iterator<Item = Instance> {
         let mut critical = self.api.registrar.read(RegistrationTable::critical_instances);
-        critical.retain(|instance| self.shows_service_of(instance));
+        critical.retain(|instance| self.shows_own_node() && self.shows_service_of(instance));
 
-        // The catalog keeps a failed instance until the servers have removed it, so skip it there.
+        // The catalog may have these instances too, and perhaps not as critical yet.
         let identity = |instance: &Instance| (instance.member.clone(), instance.id().to_owned());
         let failed: BTreeSet<_> = critical.iter().map(identity).collect();
         let others = self.instances().filter(move |instance| !failed.contains(&identity(instance)));
         critical.into_iter().chain(others)
+    }
+
+    fn shows_own_node(&self) -> bool {
+        !matches!(self.query.listing, Listing::NodeChecks(_))
     }
 
     /// Returns whether the query asks for an instance's service, and every client may see it.

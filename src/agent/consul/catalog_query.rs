@@ -27,6 +27,8 @@ pub(super) enum Listing<'a> {
     Checks(&'a str),
     /// `health/state/STATE`: all checks that have a status, or `any`.
     ChecksInState(&'a str),
+    /// `health/node/NODE`: all checks of another machine.
+    NodeChecks(&'a str),
 }
 
 /// A listing with its parameters.
@@ -35,20 +37,21 @@ pub(super) struct CatalogQuery<'a> {
     pub listing: Listing<'a>,
     /// The tags that an instance must have.
     pub tags: Vec<&'a str>,
-    /// True if instances with a warning are left out.
+    /// True if instances with a warning or a critical check are left out.
     pub wants_passing: bool,
     /// The node whose instances come first, from `?near`.
     pub near: Option<&'a str>,
 }
 
 impl<'a> CatalogQuery<'a> {
-    /// Reads the parameters of a request. `own_node` is the node name of this machine.
+    /// Reads the parameters of a request.
     pub fn parse(
         listing: Listing<'a>,
         request: &'a ConsulRequest,
-        own_node: &'a str,
+        api: &'a ConsulApi,
     ) -> Result<Self, ApiError> {
-        listing.check_subject(own_node)?;
+        let own_node = api.config.node_name.as_str();
+        listing.check_subject(api)?;
         request.allow(listing.allowed_parameters())?;
 
         let tags = request.all("tag").filter(|tag| !tag.is_empty()).collect();
@@ -70,6 +73,7 @@ impl<'a> CatalogQuery<'a> {
     /// can be released before they are rendered.
     pub fn members(&self, state: &CatalogState) -> Result<Vec<Arc<CatalogMember>>, Uncertain> {
         let members = match self.listing.service() {
+            Some(service) if self.wants_passing => state.serving_members(service, &self.tags)?,
             Some(service) => state.members(service, &self.tags)?,
             None => state.all_members()?,
         };
@@ -84,7 +88,11 @@ impl<'a> Listing<'a> {
             Self::Instances(service) | Self::Health(service) | Self::Checks(service) => {
                 Some(service)
             }
-            Self::Services | Self::Nodes | Self::Node(_) | Self::ChecksInState(_) => None,
+            Self::Services
+            | Self::Nodes
+            | Self::Node(_)
+            | Self::ChecksInState(_)
+            | Self::NodeChecks(_) => None,
         }
     }
 
@@ -117,18 +125,22 @@ impl<'a> Listing<'a> {
     }
 
     /// Rejects a service, node or state in the path that the agent cannot list.
-    fn check_subject(self, own_node: &str) -> Result<(), ApiError> {
+    fn check_subject(self, api: &ConsulApi) -> Result<(), ApiError> {
         match self {
             Self::Instances("") | Self::Health("") | Self::Checks("") => {
                 Err(ApiError::bad("Missing service name"))
             }
             Self::Node("") => Err(ApiError::bad("Missing node name")),
-            Self::ChecksInState("critical") => Err(ApiError::unknown_failures(own_node)),
+            Self::ChecksInState("critical") | Self::NodeChecks(_)
+                if !api.registrar.lists_critical() =>
+            {
+                Err(ApiError::unknown_failures(&api.config.node_name))
+            }
             Self::ChecksInState(state)
                 if state != "any" && HealthStatus::parse(state).is_none() =>
             {
                 Err(ApiError::bad(format!(
-                    "there is no state {state:?}: ask for any, passing or warning"
+                    "there is no state {state:?}: ask for any, passing, warning or critical"
                 )))
             }
             _ => Ok(()),

@@ -23,7 +23,7 @@ use super::response::ApiError;
 use super::shapes::NODE_CHECK_ID;
 use crate::catalog::{Host, TaggedAddress, Weights};
 use crate::config::Config;
-use crate::health::{HealthProbe, HealthStatus, HttpProbe, Redirects, Thresholds};
+use crate::health::{GrpcProbe, HealthProbe, HealthStatus, HttpProbe, Redirects, Thresholds};
 use crate::registrations::{
     CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition,
 };
@@ -306,11 +306,16 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     let interval = fields.take_duration("Interval")?;
     let timeout = fields.take_duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT);
     let thresholds = read_thresholds(&mut fields)?;
-    let http = read_http(&mut fields)?.map(HealthProbe::Http);
+    let verifies_certificate = !fields.take_or_default::<bool>("TLSSkipVerify")?;
+    let http = read_http(&mut fields, verifies_certificate)?.map(HealthProbe::Http);
+    let uses_tls = fields.take_or_default("GRPCUseTLS")?;
+    let grpc = fields.take("GRPC")?.map(with_default_host);
+    let grpc =
+        grpc.map(|target| HealthProbe::Grpc(GrpcProbe { target, uses_tls, verifies_certificate }));
     let tcp = fields.take("TCP")?.map(with_default_host).map(HealthProbe::Tcp);
     fields.finish()?;
 
-    match (ttl, http.or(tcp), interval) {
+    match (ttl, http.or(tcp).or(grpc), interval) {
         (Some(ttl), None, None) if ttl < DEADLINE_MIN => Err(too_short("TTL")),
         (None, Some(_), Some(_)) if timeout < DEADLINE_MIN => Err(too_short("Timeout")),
         (Some(ttl), None, None) => Ok(CheckKind::Ttl(ttl)),
@@ -324,7 +329,7 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
             })
         }
         _ => Err(invalid_check(
-            "send either a TTL, or an Interval together with HTTP or TCP".to_owned(),
+            "send either a TTL, or an Interval together with HTTP, TCP or GRPC".to_owned(),
         )),
     }
 }
@@ -353,7 +358,10 @@ fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
 
 /// Reads an HTTP probe. Its other fields are taken even if the check has no URL, so that they are
 /// not rejected as unsupported.
-fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
+fn read_http(
+    fields: &mut BodyFields,
+    verifies_certificate: bool,
+) -> Result<Option<HttpProbe>, ApiError> {
     let values_by_name: BTreeMap<String, Option<Vec<String>>> =
         fields.take_or_default("Header").map_err(|_| {
             // The parser's own error may quote a password.
@@ -368,7 +376,6 @@ fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
 
     let method = fields.take("Method")?.unwrap_or_else(|| "GET".to_owned());
     let body = fields.take_or_default("Body")?;
-    let verifies_certificate = !fields.take_or_default::<bool>("TLSSkipVerify")?;
     let redirects = if fields.take_or_default("DisableRedirects")? {
         Redirects::Fail
     } else {

@@ -126,8 +126,9 @@ fn advice_for_unsupported(normalised_name: &str) -> &'static str {
             "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run \
              --check-command`"
         }
-        "grpc" | "grpcusetls" | "h2ping" | "udp" | "osservice" | "aliasnode" | "aliasservice"
-        | "tcpusetls" => "use an HTTP, TTL or plain TCP check",
+        "h2ping" | "udp" | "osservice" | "aliasnode" | "aliasservice" | "tcpusetls" => {
+            "use an HTTP, gRPC, TTL or plain TCP check"
+        }
         "connect" | "proxy" | "kind" => "there is no service mesh, so register a plain service",
         "tlsservername" => "put that name into the URL, or replace the field with TLSSkipVerify",
         _ => {

@@ -12,7 +12,10 @@
 //! | lease | the lease of the session that holds the lock, if any |
 //!
 //! `HASH` covers the value and the flags. A name whose owner does not match its metadata was not
-//! written through an agent, and is called *foreign*.
+//! written through an agent, and is called *foreign*. The owner alone tells two values apart, so
+//! a write need not fetch a large one.
+
+use std::hash::{Hash, Hasher};
 
 use data_encoding::{BASE64, HEXLOWER};
 use quorate_api::{Action, Condition, Entry, Holder, LeaseId, Meta, Name, Owner, Revision, Token};
@@ -21,13 +24,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::response::ApiError;
-use super::session_id::SessionId;
+use super::session_id::{SessionId, UNLOCKED_OWNER};
 
 /// The number of bytes of the content's hash that go into the owner.
 const OWNER_HASH_LEN: usize = 16;
+/// Maximum length of a value in bytes, as in Consul.
+pub(super) const VALUE_LEN_MAX: usize = 512 * 1024;
+/// Text stays readable up to this length of its metadata, even if Base64 would be shorter.
+const READABLE_LEN_MAX: usize = 4 * 1024;
 
 /// A value with its flags.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     pub value: Vec<u8>,
     /// A number that clients store with the value. It has no meaning for the agent.
@@ -48,10 +55,12 @@ struct ContentMeta {
 }
 
 /// A name as Consul's clients see it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug)]
 pub(super) struct Key {
     pub name: Name,
-    pub content: Content,
+    pub owner: Owner,
+    /// `None` if the value is large, and was not asked for.
+    pub content: Option<Content>,
     /// The lease that holds the key's lock.
     pub lease: Option<LeaseId>,
     /// The fencing token of the name's grant.
@@ -61,9 +70,17 @@ pub(super) struct Key {
     /// True if the name was not written through an agent. Such a key is read-only, and its value is
     /// the name's owner.
     pub is_foreign: bool,
-    /// True if the key's session has expired, and its lease remains only for the lock delay
-    /// (protocol G4).
+    /// True if the key's session has ended, and its lease lingers for the lock delay (protocol G4).
+    pub lingers: bool,
+    /// True if the key's session has expired, and its lease lives on for the lock delay.
     pub has_lapsed: bool,
+}
+
+/// Hashes what changes whenever the key does, which the content need not be part of.
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (&self.name, &self.owner, &self.revision, self.has_lapsed).hash(hasher);
+    }
 }
 
 impl Content {
@@ -82,13 +99,13 @@ impl Content {
 
     /// Returns an owner derived from a hash of the content. Each new value is therefore a new
     /// grant, and its fencing token identifies the value.
-    fn owner(&self, lease: Option<&LeaseId>) -> Result<Owner, ApiError> {
+    pub fn owner(&self, lease: Option<&LeaseId>) -> Result<Owner, ApiError> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.flags.to_be_bytes());
         hash.update(&self.value);
         let hex = HEXLOWER.encode(&hash.finish().as_ref()[..OWNER_HASH_LEN]);
 
-        let writer = lease.map_or("consul", LeaseId::as_str);
+        let writer = lease.map_or(UNLOCKED_OWNER, LeaseId::as_str);
         Ok(format!("{writer}:{hex}").parse()?)
     }
 
@@ -96,18 +113,20 @@ impl Content {
     pub fn to_meta(&self) -> Result<Meta, ApiError> {
         let flags = if self.flags == 0 { None } else { Some(self.flags.to_string()) };
 
-        // Text is preferred. However, JSON's escapes can make it six times as long, so a text that
-        // does not fit may still fit in Base64.
+        // Text is preferred. However, JSON's escapes can make it six times as long.
+        let len_max = READABLE_LEN_MAX.max(BASE64.encode_len(self.value.len()));
         if let Ok(text) = String::from_utf8(self.value.clone()) {
             let as_text = ContentMeta { value: Some(text), base64: None, flags: flags.clone() };
-            if let Some(meta) = as_text.encode() {
+            if let Ok(meta) = Meta::encode(&as_text)
+                && meta.size() <= len_max
+            {
                 return Ok(meta);
             }
         }
 
         let as_base64 =
             ContentMeta { value: None, base64: Some(BASE64.encode(&self.value)), flags };
-        as_base64.encode().ok_or_else(ApiError::too_large)
+        Meta::encode(&as_base64).map_err(|_| ApiError::too_large())
     }
 
     /// Decodes the content of an entry. Returns `None` if the entry is foreign.
@@ -129,36 +148,45 @@ impl Content {
     }
 }
 
-impl ContentMeta {
-    /// Returns the JSON, or `None` if it is too long for the metadata of a name.
-    fn encode(&self) -> Option<Meta> {
-        json!(self).to_string().parse().ok()
-    }
-}
-
 impl Key {
     /// Converts the entry of a name. Only a server knows whether the key's session has lapsed, so a
     /// caller that needs `has_lapsed` has to set it.
     pub fn of(entry: Entry) -> Result<Self, ApiError> {
-        let decoded = Content::of(&entry);
+        let mut content = Content::of(&entry);
         let Holder::Owner(name, owner) = entry.holder else {
             return Err(ApiError::unexpected(&entry.holder));
         };
 
-        let is_foreign = decoded.is_none();
-        let content = match decoded {
-            Some(content) => content,
-            None => Content { value: String::from(owner).into_bytes(), flags: 0 },
-        };
+        let writer = entry.lease.as_ref().map_or(UNLOCKED_OWNER, LeaseId::as_str);
+        let hash = owner.as_str().strip_prefix(writer).and_then(|rest| rest.strip_prefix(':'));
+        let has_hash = hash.is_some_and(|hash| hash.len() == 2 * OWNER_HASH_LEN);
+        let is_foreign = content.is_none() && !(entry.meta.is_omitted() && has_hash);
+        if is_foreign {
+            content = Some(Content { value: owner.as_str().into(), flags: 0 });
+        }
+
         Ok(Self {
             name,
+            owner,
             content,
             lease: entry.lease,
             token: entry.token,
             revision: entry.revision,
             is_foreign,
+            lingers: entry.lingering,
             has_lapsed: false,
         })
+    }
+
+    /// Returns the lease that holds the lock, unless its session has ended.
+    pub fn lock(&self) -> Option<&LeaseId> {
+        self.lease.as_ref().filter(|_| !self.lingers && !self.has_lapsed)
+    }
+
+    /// Returns whether clients see the key. One that was deleted with its session only keeps its
+    /// name taken for the lock delay.
+    pub fn exists(&self) -> bool {
+        !(self.lingers && self.session().is_some_and(|session| session.settings().deletes))
     }
 
     /// Returns the session that holds the lock. A lease that no agent has created has no session.
@@ -172,10 +200,11 @@ impl Key {
         revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
     }
 
-    /// Returns the key as Consul's API shows it.
+    /// Returns the key as Consul's API shows it. The caller has asked for its value.
     pub fn json(&self) -> Value {
-        let Content { value, flags } = &self.content;
-        let encoded_value = if value.is_empty() { None } else { Some(BASE64.encode(value)) };
+        let value = self.content.as_ref().map(|content| &content.value);
+        let encoded_value = value.filter(|value| !value.is_empty()).map(|it| BASE64.encode(it));
+        let flags = self.content.as_ref().map_or(0, |content| content.flags);
         let mut pair = json!({
             "Key": self.name,
             "Value": encoded_value,
@@ -185,10 +214,8 @@ impl Key {
             "ModifyIndex": self.index(),
         });
 
-        // A lapsed lock is shown as released, so that its holder stops before the lease expires.
-        if !self.has_lapsed
-            && let Some(lease) = &self.lease
-        {
+        // During the lock delay, the lock is shown as released, so that its holder stops.
+        if let Some(lease) = self.lock() {
             let holder = match self.session() {
                 Some(session) => session.to_string(),
                 None => lease.to_string(),

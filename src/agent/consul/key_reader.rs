@@ -13,16 +13,19 @@
 //! 2 s  check, then read   changed: there is a new result, with this check as its baseline
 //! ```
 
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_api::{ChangedBody, Name, NameSelection, Query, QueryResult, Rejection, Revision};
 
-use super::api::{ConsulApi, LastRead, Registry, hash};
+use super::api::{ConsulApi, Registry, hash};
+use super::body::{JsonWriter, TooLong};
 use super::key::{Key, revision_index};
+use super::last_reads::LastRead;
 use super::lists::{KeyPage, read_list};
 use super::request::ConsulRequest;
-use super::response::{ApiError, HttpResponse, plain};
+use super::response::{ApiError, HttpResponse, plain, typed};
 use super::session_id::SessionId;
 use super::sessions::has_lapsed;
 use crate::index::next_index;
@@ -103,7 +106,7 @@ impl KeyReader<'_> {
 
     /// Returns the baseline of the list that has given the client its index, if the agent has it.
     pub fn remembered_baseline(&self, client_index: u64) -> Option<Baseline> {
-        let last_read = self.api.last_read(self.read_id())?;
+        let last_read = self.api.last_reads.get(self.read_id())?;
         if last_read.index != client_index {
             return None;
         }
@@ -146,7 +149,13 @@ impl KeyReader<'_> {
         name: &Name,
         check: Option<Arc<ChangedBody>>,
     ) -> Result<KeyResponse, ApiError> {
-        let (key, revision) = read_key(&self.registry, name).await?;
+        let (mut key, mut revision) = read_key(&self.registry, name).await?;
+        let mut _turn = None;
+        if key.as_ref().is_some_and(|key| key.content.is_none()) {
+            _turn = Some(self.api.limits.large_values.wait(self.registry.token).await?);
+            (key, revision) = read_key(&self.registry.with_large_values(), name).await?;
+        }
+        let key = key.filter(Key::exists);
         let index = self.remember_key(key.as_ref(), &revision);
 
         let baseline = match check {
@@ -156,11 +165,17 @@ impl KeyReader<'_> {
             Some(_) | None => None,
         };
 
-        let response = match key {
+        let mut json =
+            JsonWriter::new(self.api.budget.response_len_max(), self.request.has("pretty"));
+        let mut response = match key {
             None => plain(404, "text/plain", ""),
-            Some(key) if self.request.has("raw") => plain(200, "text/plain", key.content.value),
-            Some(key) => self.request.json(&[key.json()]),
+            Some(key) if self.request.has("raw") => {
+                json.write_all(&key.content.unwrap_or_default().value).map_err(|_| TooLong)?;
+                typed(200, "text/plain", json.body)
+            }
+            Some(key) => typed(200, "application/json", json.array([key.json()])?),
         };
+        self.api.limits.reserve(response.body_mut()).await?;
         Ok(KeyResponse { response, index, baseline })
     }
 
@@ -168,14 +183,21 @@ impl KeyReader<'_> {
     fn remember_key(&self, key: Option<&Key>, revision: &Revision) -> u64 {
         let digest = hash(key);
         let Some(key) = key else {
-            let absent = LastRead { digest, index: fresh_index(revision), check: None };
-            return self.api.remember(self.read_id(), absent);
+            let absent = LastRead {
+                digest,
+                index: fresh_index(revision),
+                has_own_index: false,
+                check: None,
+            };
+            return self.api.last_reads.remember(self.read_id(), absent);
         };
 
         // The response has the key's own index, because Patroni blocks at the `ModifyIndex` of its
         // leader's key. That index is remembered, so that the index rises when the key is deleted.
         let index = key.index();
-        self.api.remember(self.read_id(), LastRead { digest, index, check: None });
+        self.api
+            .last_reads
+            .remember(self.read_id(), LastRead { digest, index, has_own_index: true, check: None });
         index
     }
 
@@ -184,7 +206,7 @@ impl KeyReader<'_> {
         prefix: &str,
         mut check: Option<Arc<ChangedBody>>,
     ) -> Result<KeyResponse, ApiError> {
-        let on_page = |page: &KeyPage<'_>| {
+        let on_page = |page: &KeyPage| {
             // Each page may come from another server, so the check has to precede all of them.
             check.take_if(|check| !check.precedes(&page.revision));
             if page.next.is_some() {
@@ -196,9 +218,10 @@ impl KeyReader<'_> {
         let last_read = LastRead {
             digest: list.digest,
             index: fresh_index(&list.revision),
+            has_own_index: false,
             check: check.clone(),
         };
-        let index = self.api.remember(self.read_id(), last_read);
+        let index = self.api.last_reads.remember(self.read_id(), last_read);
         let baseline = check.map(|check| Baseline { check, lock: None });
         Ok(KeyResponse { response: list.response, index, baseline })
     }

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use quorate_client::AccessToken;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::body::ResponseBody;
@@ -49,6 +49,8 @@ pub(super) struct SharedLimits {
     pub confirmations: FairQueue,
     /// Pages of keys, from their request until they are dropped.
     pub pages: FairQueue,
+    /// Transactions, and the large values of single keys, for as long as they are in memory.
+    pub large_values: FairQueue,
     /// Lists that hold room while they wait for their next page. If many grew at the same time,
     /// none would have enough room to finish.
     pub growing_lists: FairQueue,
@@ -66,6 +68,7 @@ impl SharedLimits {
             requests: FairQueue::new(budget.server_requests, QUEUE_TIMEOUT),
             confirmations: FairQueue::new(budget.server_requests, QUEUE_TIMEOUT),
             pages: FairQueue::new(budget.pages, LIST_QUEUE_TIMEOUT),
+            large_values: FairQueue::new(budget.pages, QUEUE_TIMEOUT),
             growing_lists: FairQueue::new(ONE_TURN_PER_TOKEN, LIST_QUEUE_TIMEOUT),
             consistent_catalog: FairQueue::new(ONE_TURN_PER_TOKEN, QUEUE_TIMEOUT),
             long_catalog: tokio::sync::Mutex::default(),
@@ -106,7 +109,7 @@ impl SharedLimits {
 #[derive(Debug)]
 pub(super) struct FairQueue {
     /// The turns of all clients together.
-    all: Semaphore,
+    all: Arc<Semaphore>,
     /// The shares in use, keyed by the hash of an access token, or of an access token and a prefix.
     shares: Mutex<HashMap<u64, Weak<Semaphore>>>,
     /// The number of turns in one share.
@@ -116,15 +119,15 @@ pub(super) struct FairQueue {
 
 /// The permission of a [`FairQueue`] to do one piece of work. Dropping it ends the turn.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
+pub(super) struct Turn {
     _of_token: OwnedSemaphorePermit,
-    _of_all: SemaphorePermit<'a>,
+    _of_all: OwnedSemaphorePermit,
 }
 
 impl FairQueue {
     fn new(limit: usize, wait_max: Duration) -> Self {
         Self {
-            all: Semaphore::new(limit),
+            all: Arc::new(Semaphore::new(limit)),
             shares: Mutex::default(),
             share_size: limit / 2,
             wait_max,
@@ -132,12 +135,12 @@ impl FairQueue {
     }
 
     /// Waits for a turn. Fails if the wait takes too long.
-    pub async fn wait(&self, token: &AccessToken) -> Result<Turn<'_>, ApiError> {
+    pub async fn wait(&self, token: &AccessToken) -> Result<Turn, ApiError> {
         // The share comes first, so that the excess requests of one access token do not queue for
         // the common turns ahead of other clients.
         let acquiring = async {
             let of_token = self.share_of(token).acquire_owned().await.ok()?;
-            let of_all = self.all.acquire().await.ok()?;
+            let of_all = self.all.clone().acquire_owned().await.ok()?;
             Some(Turn { _of_token: of_token, _of_all: of_all })
         };
 
@@ -154,7 +157,7 @@ impl FairQueue {
         &self,
         token: &AccessToken,
         prefix: &str,
-    ) -> Result<Turn<'_>, ApiError> {
+    ) -> Result<Turn, ApiError> {
         // The permit of the prefix is held only until this request has its turn.
         let acquiring = self.share_of((token, prefix)).acquire_owned();
         let _of_prefix = timeout(self.wait_max, acquiring).await.map_err(|_| busy())?;
@@ -162,9 +165,9 @@ impl FairQueue {
     }
 
     /// Takes a turn if one is free right now.
-    pub fn try_take(&self, token: &AccessToken) -> Option<Turn<'_>> {
+    pub fn try_take(&self, token: &AccessToken) -> Option<Turn> {
         let of_token = self.share_of(token).try_acquire_owned().ok()?;
-        let of_all = self.all.try_acquire().ok()?;
+        let of_all = self.all.clone().try_acquire_owned().ok()?;
         Some(Turn { _of_token: of_token, _of_all: of_all })
     }
 

@@ -20,13 +20,13 @@ use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain, typed};
 
 /// One page of keys in their order. It counts against the memory budget until it is dropped.
-pub(super) struct KeyPage<'a> {
+pub(super) struct KeyPage {
     pub keys: Vec<Key>,
     /// The cursor of the next page, if there may be one.
     pub next: Option<String>,
     pub revision: Revision,
     /// The page's turn in the queue that limits the number of pages in memory.
-    _turn: Turn<'a>,
+    _turn: Turn,
 }
 
 /// The result of a list.
@@ -56,15 +56,16 @@ pub(super) async fn read_list(
     registry: &Registry<'_>,
     request: &ConsulRequest,
     prefix: &str,
-    mut on_page: impl FnMut(&KeyPage<'_>),
+    mut on_page: impl FnMut(&KeyPage),
 ) -> Result<KeyList, ApiError> {
+    let registry = if request.has("keys") { registry } else { &registry.with_large_values() };
     let mut writer = ListWriter::new(api, request, prefix);
     let mut after = None;
     let mut turn_to_grow = None;
     loop {
         let page = read_page(api, registry, prefix, after.take()).await?;
         on_page(&page);
-        for key in &page.keys {
+        for key in page.keys.iter().filter(|key| key.exists()) {
             writer.push(key)?;
         }
 
@@ -92,12 +93,12 @@ pub(super) async fn read_list(
 }
 
 /// Reads the page that follows the cursor `after`, or the first page.
-pub(super) async fn read_page<'a>(
-    api: &'a ConsulApi,
+pub(super) async fn read_page(
+    api: &ConsulApi,
     registry: &Registry<'_>,
     prefix: &str,
     after: Option<String>,
-) -> Result<KeyPage<'a>, ApiError> {
+) -> Result<KeyPage, ApiError> {
     let turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
 
     // The turn above already limits this request, so it bypasses the queue of `registry`.

@@ -2,7 +2,7 @@
 //!
 //! They are served from the *table* of registrations, and not from the catalog. Each *row* of the
 //! table is either a service with its checks, or a check of the whole machine. Unlike the catalog,
-//! the table includes the services that are critical, and the output of checks.
+//! the table includes the output of checks, and also in `ap` the services that are critical.
 //!
 //! A client therefore sees only the rows that its access token may read (protocol G7). It may
 //! always read the rows that it owns, so a server is asked for its rights only if they could
@@ -15,8 +15,10 @@ use hyper::header::HeaderValue;
 use serde_json::{Map, Value, json};
 
 use super::api::{ConsulApi, hash};
+use super::catalog_query::Listing;
 use super::request::{Blocking, ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, plain, typed, with_index};
+use super::services::list;
 use super::shapes::{Shapes, agent_service, node_check};
 use crate::health::HealthStatus;
 use crate::registrations::{
@@ -103,7 +105,7 @@ pub(super) async fn node_checks(
         return Err(ApiError::bad("Missing node name"));
     }
     if !node.eq_ignore_ascii_case(&api.config.node_name) {
-        return Err(ApiError::unknown_failures(&api.config.node_name));
+        return list(&api, &request, Listing::NodeChecks(&node)).await;
     }
 
     if let Some(blocking) = request.blocking()? {

@@ -14,8 +14,9 @@
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`reports`]: heartbeats with a long or malformed output
 //! - [`definition_files`], [`loader`]: registrations from `--config-dir` (protocol G9)
-//! - [`key`], [`writes`]: keys, as names at the servers (protocol G2)
+//! - [`key`], [`writes`], [`txn`]: keys, as names at the servers (protocol G2)
 //! - [`reads`], [`key_reader`], [`lists`]: plain and blocking reads of keys (protocol G3)
+//! - [`last_reads`]: the indexes of their responses
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
 
 mod about;
@@ -30,6 +31,7 @@ mod duration;
 mod fields;
 mod key;
 mod key_reader;
+mod last_reads;
 mod limits;
 mod lists;
 mod loader;
@@ -46,10 +48,12 @@ mod services;
 mod session_id;
 mod sessions;
 mod shapes;
+mod txn;
 mod writes;
 
 pub(crate) use self::api::ConsulApi;
 pub use self::definition_files::{DefinitionReport, DefinitionVerdict};
+pub(crate) use self::last_reads::LastReads;
 pub(crate) use self::loader::DefinitionLoader;
 pub use self::loader::check_definitions;
 pub(crate) use self::server::{serve, serve_metrics};

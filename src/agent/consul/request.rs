@@ -34,12 +34,14 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::api::{ConsulApi, hash};
 use super::duration;
+use super::key::VALUE_LEN_MAX;
+use super::limits::Turn;
 use super::reports::{TAIL_LEN, is_report};
 use super::response::{ApiError, HttpResponse, empty, plain};
 use crate::config::Config;
 use crate::listener::{Activity, Admission};
 
-/// Maximum length of a body in bytes. A longer value cannot fit into an entry's metadata.
+/// Maximum length of a body in bytes, unless it is a value or a transaction that has its turn.
 pub(super) const BODY_LEN_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Consul's default and maximum wait times for a blocking query.
@@ -80,6 +82,8 @@ pub(super) struct ConsulRequest {
     pub path: String,
     pub token: AccessToken,
     pub body: Bytes,
+    /// The turn of a transaction, or of a large body, in the queue of large values.
+    turn: Option<Turn>,
     /// True if the `Accept` header begins with `text/plain`.
     pub prefers_text: bool,
     /// The decoded names and values of the query string, in order. A name may occur repeatedly.
@@ -101,7 +105,7 @@ impl FromRequest<Arc<ConsulApi>> for ConsulRequest {
 
     async fn from_request(request: Request, api: &Arc<ConsulApi>) -> Result<Self, Response> {
         let uri = request.uri().clone();
-        let request = Self::read(request, &api.config).await.map_err(ApiError::into_response)?;
+        let request = Self::read(request, api).await.map_err(ApiError::into_response)?;
 
         if let Some(response) = redirect(&request, uri.query()) {
             return Err(response.into_response());
@@ -113,7 +117,8 @@ impl FromRequest<Arc<ConsulApi>> for ConsulRequest {
 }
 
 impl ConsulRequest {
-    async fn read(request: Request, config: &Config) -> Result<Self, ApiError> {
+    async fn read(request: Request, api: &ConsulApi) -> Result<Self, ApiError> {
+        let config = &api.config;
         let (mut head, body) = request.into_parts();
         let admission = head.extensions.remove().expect("the connection adds its admission");
         check_host(&head, config)?;
@@ -130,7 +135,6 @@ impl ConsulRequest {
             check_url_len(&head.uri)?;
             parse_parameters(query)?
         };
-        let body = read_body(body, &path).await?;
         let accepted_types = head.headers.get(ACCEPT);
         let prefers_text =
             accepted_types.is_some_and(|types| types.as_bytes().starts_with(b"text/plain"));
@@ -138,12 +142,68 @@ impl ConsulRequest {
         // The access token may be a parameter, so it is looked up once the request exists.
         let method = head.method.clone();
         let token = AccessToken::default();
-        let mut request = Self { method, path, token, body, prefers_text, parameters, admission };
+        let mut request = Self {
+            method,
+            path,
+            token,
+            body: Bytes::new(),
+            turn: None,
+            prefers_text,
+            parameters,
+            admission,
+        };
         request.token = request.find_token(&head)?;
+
+        let reading = timeout(BODY_TIMEOUT, request.read_body(body, api));
+        reading.await.map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))??;
 
         request.check_datacenter(config.datacenter.as_str())?;
         check_no_namespace(&head)?;
         Ok(request)
+    }
+
+    /// Reads the body within the limit on its length. A report that is too long loses its middle
+    /// instead of being rejected.
+    async fn read_body(&mut self, mut body: Body, api: &ConsulApi) -> Result<(), ApiError> {
+        let is_txn = self.path == "/v1/txn";
+        let may_be_large =
+            self.method == Method::PUT && (is_txn || self.path.starts_with("/v1/kv"));
+
+        // The chunks are copied, because each one would keep a whole read buffer alive.
+        let mut whole = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame =
+                frame.map_err(|error| ApiError::bad(format!("cannot read the body: {error}")))?;
+            let chunk = frame.into_data().unwrap_or_default();
+            let len = whole.len() + chunk.len();
+
+            if may_be_large && len > VALUE_LEN_MAX {
+                drop((whole, self.turn.take()));
+                // A client that is still sending might see only a reset. OpenTofu looks for the
+                // words "too large", and then splits its state.
+                while let Some(Ok(_)) = body.frame().await {}
+                let reason = "the transaction is too large: send at most 524,288 bytes of JSON";
+                return Err(if is_txn {
+                    ApiError::new(413, reason)
+                } else {
+                    ApiError::too_large()
+                });
+            }
+            if may_be_large && (is_txn || len > BODY_LEN_MAX) && self.turn.is_none() {
+                self.turn = Some(api.limits.large_values.wait(&self.token).await?);
+            }
+
+            whole.extend_from_slice(&chunk);
+            if len > BODY_LEN_MAX && !may_be_large {
+                if !is_report(&self.path) {
+                    return Err(ApiError::new(413, "the body is too large: send at most 16 KiB"));
+                }
+                whole.drain(BODY_LEN_MAX - TAIL_LEN..len - TAIL_LEN);
+                whole.shrink_to_fit();
+            }
+        }
+        self.body = whole.into_boxed_slice().into();
+        Ok(())
     }
 
     fn check_datacenter(&self, own: &str) -> Result<(), ApiError> {
@@ -162,7 +222,7 @@ impl ConsulRequest {
     /// the servers would authorise only by the agent's certificate.
     async fn admit(&self, api: &ConsulApi) -> Result<(), ApiError> {
         let caller = hash(&self.token);
-        if self.path.starts_with("/v1/kv") || self.path.starts_with("/v1/session/") {
+        if ["/v1/kv", "/v1/txn", "/v1/session/"].iter().any(|path| self.path.starts_with(path)) {
             let activity =
                 if self.is_for_prefix() { Activity::Prefix(caller) } else { Activity::Key(caller) };
             self.admission.begin(activity);
@@ -404,42 +464,6 @@ fn header_text<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
 fn bearer_token(authorization: &str) -> Option<&str> {
     let (scheme, token) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim()) } else { None }
-}
-
-/// Reads a body, within the limits on its length and its time. A report that is too long loses its
-/// middle instead of being rejected.
-async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
-    let reading = async {
-        // The chunks are copied, because each one would keep a whole read buffer alive.
-        let mut whole = Vec::new();
-        while let Some(frame) = body.frame().await {
-            let frame =
-                frame.map_err(|error| ApiError::bad(format!("cannot read the body: {error}")))?;
-            let chunk = frame.into_data().unwrap_or_default();
-            if whole.len() + chunk.len() > BODY_LEN_MAX && !is_report(path) {
-                return Err(body_too_large(path));
-            }
-
-            whole.extend_from_slice(&chunk);
-            if whole.len() > BODY_LEN_MAX {
-                whole.drain(BODY_LEN_MAX - TAIL_LEN..whole.len() - TAIL_LEN);
-                whole.shrink_to_fit();
-            }
-        }
-        Ok(Bytes::from(whole.into_boxed_slice()))
-    };
-
-    match timeout(BODY_TIMEOUT, reading).await {
-        Ok(result) => result,
-        Err(_) => Err(ApiError::new(408, "the body did not arrive within 10 s")),
-    }
-}
-
-fn body_too_large(path: &str) -> ApiError {
-    if path.starts_with("/v1/kv") {
-        return ApiError::too_large();
-    }
-    ApiError::new(413, "the body is too large: send at most 16 KiB")
 }
 
 /// Redirects a path that has empty, `.` or `..` segments to its canonical form, as Consul does.

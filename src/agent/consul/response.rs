@@ -56,9 +56,9 @@ impl ApiError {
     /// result would keep an alert green forever.
     pub fn unknown_failures(own_node: &str) -> Self {
         let reason = format!(
-            "Quorate's agent does not know the critical checks of other machines: alert on the \
-             metric quorate_agent_critical_checks of all agents, or ask each agent for its own \
-             node, here health/node/{own_node}"
+            "Quorate's agent knows the critical checks of other machines only in cp, after \
+             `quorate cluster upgrade`: alert on the metric quorate_agent_critical_checks of all \
+             agents, or ask each agent for its own node, here health/node/{own_node}"
         );
         Self::new(501, reason)
     }
@@ -67,14 +67,18 @@ impl ApiError {
     pub fn too_large() -> Self {
         Self::new(
             413,
-            "the value is too large: Quorate stores up to about 16,000 bytes of text, or 12,000 \
-             bytes of binary data",
+            "the value is too large: a key takes 524,288 bytes in cp, and in ap 16,000 bytes of \
+             plain text, or 12,000 bytes of other data",
         )
     }
 
     /// Returns the error for a server's response that does not match the request.
     pub fn unexpected(response: &impl Debug) -> Self {
         Self::new(500, format!("a server's response does not match the request: {response:?}"))
+    }
+
+    pub fn is_bad_request(&self) -> bool {
+        self.status == 400
     }
 
     /// Returns whether the same request may succeed later.
@@ -110,6 +114,9 @@ impl From<Error> for ApiError {
             }
             Some(Cause::Rejected { code: Code::Malformed | Code::WrongShape, detail }) => {
                 Self::bad(detail)
+            }
+            Some(Cause::Rejected { code: Code::TooLarge, detail }) => {
+                Self::new(413, format!("the request is too large for the servers: {detail}"))
             }
             Some(_) | None => Self::new(500, error.to_string()),
         }

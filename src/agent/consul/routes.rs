@@ -17,7 +17,7 @@ use super::local::{self, HealthSelector};
 use super::request::{ConsulRequest, PathRest};
 use super::response::ApiError;
 use super::services;
-use super::{about, reads, register, sessions, writes};
+use super::{about, reads, register, sessions, txn, writes};
 use crate::health::HealthStatus;
 
 type Endpoint = MethodRouter<Arc<ConsulApi>>;
@@ -55,6 +55,7 @@ fn exact_routes() -> Router<Arc<ConsulApi>> {
         .route("/v1/catalog/nodes", list(|_| Listing::Nodes))
         .route("/v1/catalog/register", only("PUT", put(register::confirm_own_node)))
         .route("/v1/kv", keys())
+        .route("/v1/txn", only("PUT", put(txn::run)))
         .route("/v1/session/create", put(sessions::create))
         .route("/v1/agent/self", get(about::describe))
         .route("/v1/agent/services", get(local::services))
@@ -149,7 +150,6 @@ fn advice(path: &[&str], mode: Mode) -> String {
             "agents do not know each other. Use catalog/nodes, or `quorate cluster`".to_owned()
         }
         ["agent", "reload"] => "send SIGHUP to the agent".to_owned(),
-        ["txn"] => "there are no transactions. Write one key at a time, with ?cas=".to_owned(),
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
         }

@@ -35,7 +35,7 @@ pub(super) async fn list(
     request: &ConsulRequest,
     listing: Listing<'_>,
 ) -> Result<HttpResponse, ApiError> {
-    let query = CatalogQuery::parse(listing, request, &api.config.node_name)?;
+    let query = CatalogQuery::parse(listing, request, api)?;
     let is_consistent = request.is_consistent()?;
     if let Some(blocking) = request.blocking()? {
         wait_for_change(api, request, listing, blocking).await;

@@ -5,17 +5,22 @@
 //! expect a UUID, and its 128 bits are used as follows:
 //!
 //! ```text
-//! | 80 random bits | 1 bit: deletes | 31 bits: TTL in ms | 16 bits: lock delay in ms |
+//! | 64: random | 16: lock delay in ms | 1: deletes | 31: TTL in ms | 16: lock delay in ms |
 //! ```
+//!
+//! The lock delay is in the first field if the lease lingers for it. It is in the last one if it is
+//! a part of the lease's TTL, as in `ap`, and in every session of an agent of 0.6.0.
 //!
 //! The session's lease is named `consul-` followed by the UUID.
 
 use std::fmt;
 use std::time::Duration;
 
-use quorate_api::{LeaseId, TTL_MS_MAX};
+use quorate_api::{LeaseId, LeaseTerms, TTL_MS_MAX};
 
 const LEASE_PREFIX: &str = "consul-";
+/// The beginning of the owner of a key that no session has locked.
+pub(super) const UNLOCKED_OWNER: &str = "consul";
 
 /// The widths of the fields of an id, and their distances from the least significant bit.
 const LOCK_DELAY_BITS: u32 = 16;
@@ -23,7 +28,11 @@ const TTL_BITS: u32 = 31;
 const LOCK_DELAY_SHIFT: u32 = 0;
 const TTL_SHIFT: u32 = LOCK_DELAY_SHIFT + LOCK_DELAY_BITS;
 const DELETES_SHIFT: u32 = TTL_SHIFT + TTL_BITS;
-const RANDOM_SHIFT: u32 = DELETES_SHIFT + 1;
+const LINGER_SHIFT: u32 = DELETES_SHIFT + 1;
+const RANDOM_SHIFT: u32 = LINGER_SHIFT + LOCK_DELAY_BITS;
+
+/// A shorter lock delay counts as none. Clients ask for 1 ms, because Consul reads 0 as 15 s.
+const LINGER_MIN: Duration = Duration::from_millis(10);
 
 /// The id of a session. It is displayed as a UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,9 +46,11 @@ pub(super) struct SessionSettings {
     /// The time after the session's expiry in which nobody can take its locks, so that their old
     /// holder can stop.
     pub lock_delay: Duration,
-    /// True if the behaviour `delete` was requested. Keys are deleted with their session either
-    /// way.
+    /// True if the session's keys are deleted with it, instead of being unlocked.
     pub deletes: bool,
+    /// True if the lease has [`terms`](Self::terms). Otherwise it lives on for the lock delay, and
+    /// then its keys are deleted in any case.
+    pub lingers: bool,
 }
 
 impl SessionSettings {
@@ -47,28 +58,37 @@ impl SessionSettings {
     pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
     /// Returns the TTL of the session's lease. Consul keeps a session for twice its TTL, and its
-    /// clients rely on that. The lease then holds the locks for the lock delay.
+    /// clients rely on that.
     pub fn lease_ttl(&self) -> Duration {
-        (2 * self.ttl + self.lock_delay).min(Self::TTL_MAX)
+        (2 * self.ttl + self.delay_within_ttl()).min(Self::TTL_MAX)
     }
 
-    /// Returns the part of the lock delay for which the lease has room after the session's TTL.
-    pub fn effective_lock_delay(&self) -> Duration {
-        self.lock_delay.min(Self::TTL_MAX.saturating_sub(self.ttl))
+    /// Returns the part of the lease's TTL that is the lock delay.
+    pub fn delay_within_ttl(&self) -> Duration {
+        let room =
+            if self.lingers { Duration::ZERO } else { Self::TTL_MAX.saturating_sub(self.ttl) };
+        self.lock_delay.min(room)
+    }
+
+    /// Returns the terms of the session's lease, if it lingers.
+    pub fn terms(&self) -> Option<LeaseTerms> {
+        let delay = if self.lock_delay < LINGER_MIN { Duration::ZERO } else { self.lock_delay };
+        let heir = (!self.deletes).then(|| UNLOCKED_OWNER.parse().expect("it is a word"));
+        self.lingers.then_some(LeaseTerms { linger_ms: delay.as_millis() as u64, heir })
     }
 }
 
 impl SessionId {
     /// Creates a new id, for settings whose lease has a valid TTL.
     pub fn random(settings: SessionSettings) -> Self {
-        let SessionSettings { ttl, lock_delay, deletes } = settings;
+        let SessionSettings { ttl, lock_delay, deletes, lingers } = settings;
         assert!(ttl.as_millis() < 1 << TTL_BITS && lock_delay <= SessionSettings::LOCK_DELAY_MAX);
 
         Self(
             rand::random::<u128>() << RANDOM_SHIFT
                 | u128::from(deletes) << DELETES_SHIFT
                 | ttl.as_millis() << TTL_SHIFT
-                | lock_delay.as_millis() << LOCK_DELAY_SHIFT,
+                | lock_delay.as_millis() << if lingers { LINGER_SHIFT } else { LOCK_DELAY_SHIFT },
         )
     }
 
@@ -90,9 +110,12 @@ impl SessionId {
     }
 
     pub fn settings(&self) -> SessionSettings {
+        let lingers = self.field(LOCK_DELAY_SHIFT, LOCK_DELAY_BITS) == 0;
+        let delay_shift = if lingers { LINGER_SHIFT } else { LOCK_DELAY_SHIFT };
         SessionSettings {
             ttl: Duration::from_millis(self.field(TTL_SHIFT, TTL_BITS)),
-            lock_delay: Duration::from_millis(self.field(LOCK_DELAY_SHIFT, LOCK_DELAY_BITS)),
+            lock_delay: Duration::from_millis(self.field(delay_shift, LOCK_DELAY_BITS)),
+            lingers,
             deletes: self.field(DELETES_SHIFT, 1) == 1,
         }
     }
@@ -116,10 +139,12 @@ mod tests {
 
     #[test]
     fn an_id_keeps_its_settings_as_text_and_as_a_lease() {
-        for (ttl, lock_delay, deletes) in [(1_000, 0, true), (86_400_000, 60_000, false)] {
+        let cases =
+            [(1_000, 0, true, true), (1_000, 9, false, true), (86_400_000, 60_000, false, false)];
+        for (ttl, lock_delay, deletes, lingers) in cases {
             let ttl = Duration::from_millis(ttl);
             let lock_delay = Duration::from_millis(lock_delay);
-            let settings = SessionSettings { ttl, lock_delay, deletes };
+            let settings = SessionSettings { ttl, lock_delay, deletes, lingers };
             let id = SessionId::random(settings);
             assert_eq!(SessionId::parse(&id.to_string()).map(|id| id.settings()), Some(settings));
             assert_eq!(SessionId::of_lease(&id.lease()), Some(id));
@@ -135,9 +160,10 @@ mod tests {
                 ttl: Duration::from_secs(ttl),
                 lock_delay: Duration::from_secs(60),
                 deletes: false,
+                lingers: false,
             };
             assert_eq!(settings.lease_ttl().as_secs(), lease_ttl);
-            assert_eq!(settings.effective_lock_delay().as_secs(), lock_delay);
+            assert_eq!(settings.delay_within_ttl().as_secs(), lock_delay);
         }
     }
 }

@@ -3,15 +3,17 @@
 //! A client creates a session, renews it regularly, and locks keys with it. The agent stores no
 //! session state, and never renews a session on its own.
 //!
-//! After a session has expired, Consul blocks its locks for a *lock delay*, so that the old holder
-//! can stop. The lease therefore outlives its session. A session has *lapsed* when its lease has
-//! only the lock delay left. For a TTL of 10 s and a lock delay of 15 s, without renewals:
+//! After a session has ended, Consul blocks its locks for a *lock delay*, so that the old holder can
+//! stop. For a TTL of 10 s and a lock delay of 15 s, without renewals:
 //!
 //! ```text
-//!  0 s to 20 s   alive    the session can be renewed (Consul allows twice the TTL)
-//! 20 s to 35 s   lapsed   its keys are shown as unlocked, but nobody can take them yet
-//! after 35 s     gone     the lease has expired, and its keys are deleted
+//!  0 s to 20 s   the session can be renewed (Consul allows twice the TTL)
+//! 20 s to 35 s   its lease lingers: its keys are shown as unlocked, but nobody can lock them yet
+//! after 35 s     its keys are unlocked, or deleted
 //! ```
+//!
+//! No lease lingers in `ap`, or before cluster version 4. There the lock delay is a part of the
+//! lease's TTL, and a session has *lapsed* when only that part is left.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -55,15 +57,33 @@ pub(super) async fn create(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let settings = read_settings(&request.body)?;
-    let id = SessionId::random(settings);
+    let registry = api.registry(&request.token);
 
-    // The agent chooses the lease's id, so the command is idempotent: a retry finds the lease held.
-    let ttl_ms = id.settings().lease_ttl().as_millis() as u64;
-    let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
-    match api.registry(&request.token).execute(&action).await? {
-        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
-            Ok(request.json(&json!({ "ID": id.to_string() })))
+    let lingers = api.client.mode() == Mode::Cp;
+    let id = match create_lease(&registry, SessionSettings { lingers, ..settings }).await {
+        // The cluster has not been upgraded yet.
+        Err(error) if lingers && error.is_bad_request() => {
+            create_lease(&registry, settings).await?
         }
+        result => result?,
+    };
+    Ok(request.json(&json!({ "ID": id.to_string() })))
+}
+
+async fn create_lease(
+    registry: &Registry<'_>,
+    settings: SessionSettings,
+) -> Result<SessionId, ApiError> {
+    let id = SessionId::random(settings);
+    let ttl_ms = settings.lease_ttl().as_millis() as u64;
+    let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
+
+    let outcome = match settings.terms() {
+        Some(terms) => registry.call(Call::create_lease_with_terms(&action, &terms)).await?.value,
+        None => registry.execute(&action).await?,
+    };
+    match outcome {
+        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => Ok(id),
         other => Err(ApiError::unexpected(&other)),
     }
 }
@@ -162,7 +182,7 @@ fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Durat
         return None;
     }
 
-    let lock_delay = session.settings().effective_lock_delay();
+    let lock_delay = session.settings().delay_within_ttl();
     if lock_delay >= NOTICED_DELAY_MIN { Some(lock_delay) } else { None }
 }
 
@@ -213,7 +233,7 @@ fn parse_id(id: &str) -> Result<SessionId, ApiError> {
 }
 
 fn describe(api: &ConsulApi, session: &SessionId) -> Value {
-    let SessionSettings { ttl, lock_delay, deletes } = session.settings();
+    let SessionSettings { ttl, lock_delay, deletes, .. } = session.settings();
     json!({
         "ID": session.to_string(),
         "Name": "",
@@ -236,8 +256,12 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
             .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))?,
     };
 
-    let mut settings =
-        SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };
+    let mut settings = SessionSettings {
+        ttl: Duration::ZERO,
+        lock_delay: LOCK_DELAY_DEFAULT,
+        deletes: false,
+        lingers: false,
+    };
     for (field, value) in &fields {
         read_setting(&mut settings, field, value)?;
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use crate::catalog::{CheckSummary, Host, Instance};
+use crate::catalog::{CheckSummary, Host, Instance, Standing};
 use crate::health::HealthStatus;
 
 /// The index of things whose changes the agent does not track.
@@ -88,13 +88,18 @@ impl Shapes<'_> {
     /// Returns a check. A check of the whole node names no service, even if `instance` is given.
     pub fn check(self, node: &str, check: &CheckSummary, instance: Option<&Instance>) -> Value {
         let instance = if check.is_of_node { None } else { instance };
+        let output = match (check.id.as_str(), check.status) {
+            (NODE_CHECK_ID, HealthStatus::Passing) => "Agent alive and reachable",
+            (NODE_CHECK_ID, _) => "Agent not live or unreachable",
+            _ => "",
+        };
         json!({
             "Node": node,
             "CheckID": check.id,
             "Name": check.name,
             "Status": check.status,
             "Notes": check.notes,
-            "Output": if check.id == NODE_CHECK_ID { "Agent alive and reachable" } else { "" },
+            "Output": output,
             "ServiceID": instance.map_or("", |instance| instance.id()),
             "ServiceName": instance.map_or("", |instance| instance.service.as_str()),
             "ServiceTags": instance.map_or(&[][..], |instance| &instance.tags),
@@ -152,21 +157,31 @@ fn tagged_addresses(instance: &Instance, address: Option<&Host>) -> Map<String, 
 }
 
 /// Returns the checks of an instance and of its node. A member that no agent has registered has one
-/// check, which passes for as long as it is a member.
+/// check, which passes for as long as it is shown.
 pub(super) fn checks_of(instance: &Instance) -> Vec<CheckSummary> {
-    match &instance.details {
-        Some(details) => [node_check()].into_iter().chain(details.checks.iter().cloned()).collect(),
-        None => vec![CheckSummary {
-            id: format!("service:{}:{}", instance.service, instance.member),
-            name: "Member of its group".to_owned(),
-            is_of_node: false,
-            ..node_check()
-        }],
+    let status =
+        |is_critical| if is_critical { HealthStatus::Critical } else { HealthStatus::Passing };
+    let membership = || CheckSummary {
+        id: format!("service:{}:{}", instance.service, instance.member),
+        name: "Member of its group".to_owned(),
+        status: status(instance.standing != Standing::Shown),
+        is_of_node: false,
+        ..node_check()
+    };
+    let Some(details) = &instance.details else { return vec![membership()] };
+
+    let status = status(instance.standing == Standing::Lingering);
+    let mut checks = vec![CheckSummary { status, ..node_check() }];
+    checks.extend(details.checks.iter().cloned());
+
+    // A member that is nearly full has no room for the true status of its checks.
+    if instance.standing == Standing::Hidden && instance.worst_check() != HealthStatus::Critical {
+        checks.push(membership());
     }
+    checks
 }
 
-/// Returns the check that stands for the lease of a node's agent. It always passes, because the
-/// node's instances leave the catalog when that lease expires.
+/// Returns the check that stands for the lease of a node's agent, as it is while that lease lives.
 pub(super) fn node_check() -> CheckSummary {
     CheckSummary {
         id: NODE_CHECK_ID.to_owned(),

@@ -19,7 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Condition, DeleteOutcome, LeaseId, Name, Outcome, Rejection, Revision};
+use quorate_api::{
+    Action, Condition, DeleteOutcome, LeaseId, Mode, Name, Outcome, Rejection, Revision,
+};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
@@ -33,7 +35,7 @@ use super::session_id::SessionId;
 use super::sessions::{self, invalid_session};
 
 /// Maximum time for which a write keeps retrying while other clients change its key.
-const RACE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause after a lost race. It is random, so that the writers of a key take turns.
 const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of keys in a batch, so that even the longest names fit into one request body.
@@ -42,7 +44,7 @@ const DELETE_BATCH_LEN: usize = 500;
 /// A change of one key. For a compare-and-set, `cas` is the `ModifyIndex` that the key must have,
 /// or 0 if the key must be absent.
 #[derive(Debug)]
-enum KeyWrite {
+pub(super) enum KeyWrite {
     Set { content: Content, cas: Option<u64> },
     Acquire { content: Content, session: SessionId },
     Release { content: Content, session: SessionId },
@@ -51,11 +53,12 @@ enum KeyWrite {
 
 /// The next step of a write, for the key as it was read.
 #[derive(Debug)]
-enum Step {
+pub(super) enum Step<'a> {
     /// The write needs no command, and has this result.
     Respond(bool),
-    /// The write succeeds if this conditional command does.
-    Send(Action),
+    /// The key gets this content, and is locked if there is a lease.
+    Store(&'a Content, Option<LeaseId>),
+    Delete,
 }
 
 /// Handles `PUT kv/KEY`, which responds with `true` or `false`.
@@ -71,7 +74,9 @@ pub(super) async fn put(
     // A value that is too large is rejected before any server is asked.
     let flags = request.number("flags")?.unwrap_or(0);
     let content = Content { value: request.body.to_vec(), flags };
-    content.to_meta()?;
+    if api.client.mode() == Mode::Ap && content.to_meta()?.is_large() {
+        return Err(ApiError::too_large());
+    }
 
     let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
         (cas, None, None) => KeyWrite::Set { content, cas },
@@ -137,8 +142,11 @@ impl KeyWrite {
         let (mut current, _) = read_key(registry, name).await?;
         let deadline = Instant::now() + RACE_TIMEOUT;
         loop {
-            let action = match self.decide(name, current.as_ref())? {
-                Step::Send(action) => action,
+            let action = match self.decide(current.as_ref())? {
+                Step::Store(content, lease) => {
+                    content.register(name, lease.as_ref(), unchanged(current.as_ref()))?
+                }
+                Step::Delete => unregister(current.as_ref().expect("it was found")),
                 // Without a command, no server would check that the client may write this key.
                 Step::Respond(result) => {
                     registry.check_write(name.as_str()).await?;
@@ -154,16 +162,11 @@ impl KeyWrite {
                 {
                     api.recent_lock.record(revision);
                 }
-                self.warn_of_loss(current.as_ref());
                 return Ok(true);
             }
 
             // The command was rejected, usually because another client has changed the key.
-            if Instant::now() >= deadline {
-                let reason = "not applied: other clients kept changing this key for 5 s; try again";
-                return Err(ApiError::new(500, reason));
-            }
-            sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
+            pause_after_race(deadline).await?;
             (current, _) = read_key(registry, name).await?;
         }
     }
@@ -190,89 +193,80 @@ impl KeyWrite {
         }
     }
 
-    /// Warns if this write has locked a value that Consul would keep when the session ends.
-    fn warn_of_loss(&self, replaced: Option<&Key>) {
-        if let (Self::Acquire { session, .. }, Some(key)) = (self, replaced)
-            && !session.settings().deletes
-            && !key.content.value.is_empty()
-        {
-            tracing::warn!(
-                "a session with Behavior release has locked the key {:?}, which has a value. \
-                 Unlike Consul, Quorate deletes the key if the session ends before it releases \
-                 the lock: keep data that must survive in another key",
-                key.name.as_str()
-            );
-        }
-    }
-
-    /// Applies Consul's rules to the key as it was read. `current` is `None` for an absent key.
-    fn decide(&self, name: &Name, current: Option<&Key>) -> Result<Step, ApiError> {
+    /// Applies Consul's rules to the key as it was read. `current` is `None` for a free name.
+    pub fn decide(&self, current: Option<&Key>) -> Result<Step<'_>, ApiError> {
         let holder = current.and_then(|key| key.lease.as_ref());
         let is_foreign = current.is_some_and(|key| key.is_foreign);
+        let lingers = current.is_some_and(|key| key.lingers);
 
         match self {
-            Self::Set { content, cas } => decide_set(name, current, content, *cas),
-            Self::Delete { cas } => decide_delete(current, *cas),
+            Self::Set { content, cas } => decide_set(current, content, *cas),
+            Self::Delete { cas } => decide_delete(current.filter(|key| key.exists()), *cas),
 
             // A session may take a free lock, or a lock that it already holds.
-            Self::Acquire { content, session } => {
-                let lease = session.lease();
-                if is_foreign || holder.is_some_and(|holder| *holder != lease) {
-                    return Ok(Step::Respond(false));
-                }
-                store(name, current, content, Some(&lease))
-            }
+            Self::Acquire { content, session } => match holder {
+                _ if is_foreign => Ok(Step::Respond(false)),
+                Some(holder) if *holder != session.lease() => Ok(Step::Respond(false)),
+                _ if lingers => Err(invalid_session(session)),
+                _ => store(current, content, Some(session.lease())),
+            },
 
             // Only the holder may release a lock. The key stays, without a lease.
             Self::Release { content, session } => {
-                if is_foreign || holder != Some(&session.lease()) {
+                if is_foreign || lingers || holder != Some(&session.lease()) {
                     return Ok(Step::Respond(false));
                 }
-                store(name, current, content, None)
+                store(current, content, None)
             }
         }
     }
 }
 
-fn decide_set(
-    name: &Name,
+/// Waits before another attempt, or fails if the deadline has passed.
+pub(super) async fn pause_after_race(deadline: Instant) -> Result<(), ApiError> {
+    if Instant::now() >= deadline {
+        let reason = "not applied: other clients kept changing this key for 5 s; try again";
+        return Err(ApiError::new(500, reason));
+    }
+    sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
+    Ok(())
+}
+
+fn decide_set<'a>(
     current: Option<&Key>,
-    content: &Content,
+    content: &'a Content,
     cas: Option<u64>,
-) -> Result<Step, ApiError> {
-    if !matches_cas(current, cas) {
+) -> Result<Step<'a>, ApiError> {
+    if !matches_cas(current.filter(|key| key.exists()), cas) {
         return Ok(Step::Respond(false));
     }
     let Some(key) = current else {
-        return store(name, None, content, None);
+        return store(None, content, None);
     };
     if key.is_foreign {
         return Err(foreign_name(key));
     }
 
-    // The lease of an expired session remains for its lock delay. Keeping that lease would soon
+    // The lease of an ended session remains for its lock delay. Keeping that lease would soon
     // delete the new value, and dropping it would free the lock too early.
-    if key.has_lapsed {
+    if key.has_lapsed || !key.exists() {
         let reason = "not applied: the key's session has expired, and the key will be deleted \
             after its lock delay; try again then";
         return Err(ApiError::new(500, reason));
     }
 
     // Locks are advisory: anybody may change a locked key, and the lock stays.
-    store(name, current, content, key.lease.as_ref())
+    store(current, content, key.lease.clone())
 }
 
-fn decide_delete(current: Option<&Key>, cas: Option<u64>) -> Result<Step, ApiError> {
+fn decide_delete(current: Option<&Key>, cas: Option<u64>) -> Result<Step<'static>, ApiError> {
     let Some(key) = current else {
         return Ok(Step::Respond(true));
     };
     if key.is_foreign {
         return Err(foreign_name(key));
     }
-    if !matches_cas(current, cas) {
-        return Ok(Step::Respond(false));
-    }
-    Ok(Step::Send(unregister(key)))
+    Ok(if matches_cas(current, cas) { Step::Delete } else { Step::Respond(false) })
 }
 
 /// Returns whether a key meets the condition of a compare-and-set, if there is one.
@@ -284,25 +278,24 @@ fn matches_cas(current: Option<&Key>, cas: Option<u64>) -> bool {
     }
 }
 
-/// Returns the step that gives a key this content and lease, provided that the key is unchanged.
-fn store(
-    name: &Name,
+/// Returns the step that gives a key this content and lease, unless it has them already.
+fn store<'a>(
     current: Option<&Key>,
-    content: &Content,
-    lease: Option<&LeaseId>,
-) -> Result<Step, ApiError> {
-    let condition = match current {
-        Some(key) if key.content == *content && key.lease.as_ref() == lease => {
-            return Ok(Step::Respond(true));
-        }
-        Some(key) => Condition::Unchanged(key.revision.clone()),
-        None => Condition::Absent,
-    };
-    Ok(Step::Send(content.register(name, lease, condition)?))
+    content: &'a Content,
+    lease: Option<LeaseId>,
+) -> Result<Step<'a>, ApiError> {
+    let owner = content.owner(lease.as_ref())?;
+    let is_stored = current.is_some_and(|key| key.owner == owner);
+    Ok(if is_stored { Step::Respond(true) } else { Step::Store(content, lease) })
+}
+
+/// Returns the condition that a key is still as it was read.
+pub(super) fn unchanged(read: Option<&Key>) -> Condition {
+    read.map_or(Condition::Absent, |key| Condition::Unchanged(key.revision.clone()))
 }
 
 /// Returns the command that deletes a key. The fencing token limits it to the value that was read.
-fn unregister(key: &Key) -> Action {
+pub(super) fn unregister(key: &Key) -> Action {
     Action::Unregister { name: key.name.clone(), token: Some(key.token) }
 }
 
@@ -358,9 +351,10 @@ async fn delete_pages(
 ) -> Result<(), ApiError> {
     let mut after = None;
     loop {
-        let page = read_page(api, registry, prefix, after).await?;
+        let mut page = read_page(api, registry, prefix, after).await?;
         // A foreign name may have appeared since the prefix was checked.
         reject_foreign(&page.keys)?;
+        page.keys.retain(Key::exists);
         for keys in page.keys.chunks(DELETE_BATCH_LEN) {
             delete_batch(api, registry, keys, deleted).await?;
         }

@@ -37,12 +37,12 @@ impl Destination {
         Self { host, second_ips: Vec::new(), port, weight: 1 }
     }
 
-    /// Combines the instances of a member that have these tags. The first one decides the weight.
+    /// Combines the instances of a member that serve these tags. The first one decides the weight.
     fn of_member(member: &CatalogMember, tags: &[&str]) -> Self {
         let mut second_ips = Vec::new();
         let mut weight = None;
         for summary in member.summaries() {
-            if summary.tags.contains_all(tags) {
+            if summary.serves(tags) {
                 second_ips.extend(summary.second_ip);
                 weight.get_or_insert(summary.weight);
             }
@@ -94,7 +94,7 @@ impl<'a> Resolution<'a> {
 
         let tags = tag.as_slice();
         let state = self.catalogs.services.read();
-        let members = state.members(service, tags)?;
+        let members = state.serving_members(service, tags)?;
         Ok(members.into_iter().map(|member| Destination::of_member(member, tags)).collect())
     }
 

@@ -1,4 +1,4 @@
-//! HTTP and TCP probes. A *probe* asks a service once whether it is healthy.
+//! HTTP, gRPC and TCP probes. A *probe* asks a service once whether it is healthy.
 //!
 //! Each probe opens a new connection, because a service that accepts no more connections is not
 //! healthy. The definitions of checks are often written for Consul, so a probe accepts Consul's
@@ -19,12 +19,13 @@ use hyper::http::response::Parts;
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
-use quorate_client::{Access, Cause, ServerClient};
+use quorate_client::{Access, ServerClient};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use url::{Position, Url};
 
+use super::grpc;
 use super::hosts::with_addresses;
 use super::status::HealthStatus;
 
@@ -38,6 +39,17 @@ pub enum HealthProbe {
     Http(HttpProbe),
     /// Passes if this `HOST:PORT` accepts a connection.
     Tcp(String),
+    /// Passes if gRPC's standard health service responds with `SERVING`.
+    Grpc(GrpcProbe),
+}
+
+/// The request of a gRPC probe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrpcProbe {
+    /// `HOST:PORT` for the whole server, or `HOST:PORT/SERVICE`.
+    pub target: String,
+    pub uses_tls: bool,
+    pub verifies_certificate: bool,
 }
 
 /// The request of an HTTP probe. A user and a password in the URL become basic authentication.
@@ -79,7 +91,7 @@ struct Reached {
 /// The reason why a probe could never be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidProbe {
-    /// The address of a TCP probe is invalid.
+    /// The address of a TCP or gRPC probe is invalid.
     #[error("{0:?} is not HOST:PORT")]
     Address(String),
     /// The target of an HTTP probe is not an HTTP or HTTPS URL.
@@ -105,6 +117,9 @@ impl HealthProbe {
             }
             Self::Tcp(address) => {
                 parse_address(address)?;
+            }
+            Self::Grpc(probe) => {
+                probe.prepare()?;
             }
         }
         Ok(())
@@ -138,6 +153,13 @@ impl HealthProbe {
                 let description = "accepted a connection".to_owned();
                 Ok(Reached { status: HealthStatus::Passing, description })
             }
+            Self::Grpc(probe) => {
+                let target = probe.prepare().map_err(|error| error.to_string())?;
+                let (is_serving, name) = grpc::check(&target).await.map_err(with_advice)?;
+                let status =
+                    if is_serving { HealthStatus::Passing } else { HealthStatus::Critical };
+                Ok(Reached { status, description: format!("responded with {name}") })
+            }
         }
     }
 
@@ -151,7 +173,17 @@ impl HealthProbe {
                 format!("{}://{host_and_path}", url.scheme())
             }
             Self::Tcp(address) => format!("tcp://{address}"),
+            Self::Grpc(probe) => format!("grpc://{}", probe.target),
         }
+    }
+}
+
+impl GrpcProbe {
+    fn prepare(&self) -> Result<grpc::Target<'_>, InvalidProbe> {
+        let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
+        let (host, port) = parse_address(address)?;
+        let access = self.uses_tls.then(|| tls_access(self.verifies_certificate)).transpose()?;
+        Ok(grpc::Target { host, port, service, tls: access.and_then(|it| it.tls_config()) })
     }
 }
 
@@ -226,10 +258,7 @@ impl HttpProbe {
     /// Builds the client and the request for a URL, without sending anything.
     fn prepare(&self, url: &Url) -> Result<(ServerClient, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
-            "https" if self.verifies_certificate => system_roots().map_err(InvalidProbe::Tls)?,
-            "https" => Access::default()
-                .any_server(None)
-                .map_err(|error| InvalidProbe::Tls(error.to_string()))?,
+            "https" => tls_access(self.verifies_certificate)?,
             _ => Access::default(),
         };
         let client = ServerClient::with_access(&url.origin().ascii_serialization(), &access)
@@ -278,6 +307,13 @@ fn basic_authorization(url: &Url) -> Result<HeaderValue, InvalidProbe> {
     HeaderValue::try_from(value).map_err(|error| InvalidProbe::Url(error.to_string()))
 }
 
+fn tls_access(verifies_certificate: bool) -> Result<Access, InvalidProbe> {
+    if verifies_certificate {
+        return system_roots().map_err(InvalidProbe::Tls);
+    }
+    Access::default().any_server(None).map_err(|error| InvalidProbe::Tls(error.to_string()))
+}
+
 /// Returns settings that trust the CA certificates of this machine, and follow changes of their
 /// file. `SSL_CERT_FILE` chooses another file.
 fn system_roots() -> Result<Access, String> {
@@ -296,7 +332,7 @@ fn system_roots() -> Result<Access, String> {
     Ok(LOADED.get_or_init(|| access).clone())
 }
 
-/// Returns the host and the port of a TCP probe.
+/// Returns the host and the port of a TCP or gRPC probe.
 fn parse_address(address: &str) -> Result<(String, u16), InvalidProbe> {
     match split_address(&without_ipv4_brackets(address)) {
         Some((host, port)) => Ok((host.to_owned(), port)),
@@ -336,7 +372,7 @@ fn without_ipv4_brackets(address: &str) -> String {
 }
 
 /// Adds advice to the errors of TLS, which arrive here as the text that rustls has given them.
-fn with_advice(cause: Cause) -> String {
+fn with_advice(cause: impl ToString) -> String {
     let text = cause.to_string();
     let advice = if text.contains("UnknownIssuer") {
         "name the file of its CA in SSL_CERT_FILE, or set TLSSkipVerify in the check"

@@ -18,7 +18,7 @@ pub enum HealthStatus {
     Passing,
     /// The instance stays in its group, but queries for passing instances leave it out.
     Warning,
-    /// The instance leaves its group.
+    /// Neither DNS nor an ordinary read of the group shows the instance.
     Critical,
 }
 

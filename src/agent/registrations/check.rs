@@ -116,6 +116,7 @@ impl LocalCheck {
             CheckKind::Ttl(_) => "ttl",
             CheckKind::Probe { probe: HealthProbe::Http(_), .. } => "http",
             CheckKind::Probe { probe: HealthProbe::Tcp(_), .. } => "tcp",
+            CheckKind::Probe { probe: HealthProbe::Grpc(_), .. } => "grpc",
             CheckKind::Maintenance => "maintenance",
         };
         CheckSummary {

@@ -1,4 +1,4 @@
-//! Keeps the healthy services of one access token in their groups (protocol G6).
+//! Keeps the services of one access token in their groups (protocol G6).
 //!
 //! The table of registrations yields the *wanted* members. Each access token has one publisher,
 //! which holds that token's members under one lease. Whenever the wanted members change, the
@@ -8,24 +8,31 @@
 //! the lease may also hold a membership that the publisher does not know, after a request with an
 //! unknown outcome or a restart of the agent. So the publisher periodically lists the entries of
 //! its lease, and deletes the unwanted ones. This is called *anti-entropy*.
+//!
+//! In `cp`, a failing service is a hidden member, and the lease lingers after the agent's death.
+//! The catalog lists the members of both kinds as critical (protocol C24).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Code, Holder, LeaseId, Meta, Mode};
+use quorate_api::{Code, Holder, LeaseId, LeaseTerms, Meta, Mode, Page, Query, QueryResult};
 use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::file::SavedLease;
 use super::registration::MemberKey;
-use super::table::WantedMembers;
+use super::table::{WantedMember, WantedMembers};
+use crate::catalog::Standing;
 use crate::jitter::jittered;
 
 /// The time for which the services of a machine stay listed without their agent.
 const LEASE_TTL: Duration = Duration::from_secs(10);
+/// The time for which they are then listed as critical.
+const LINGER: Duration = Duration::from_hours(24);
 /// The mean delay after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The mean time between two comparisons of the lease's entries with the wanted members.
@@ -35,6 +42,15 @@ const LEASE_ID_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent joins or leaves.
 const CONCURRENCY: usize = 16;
 
+/// The state that the publishers share about leases that linger.
+#[derive(Debug)]
+pub(super) struct Lingering {
+    /// False in `ap`, and while the cluster is known to lack version 4.
+    pub is_supported: AtomicBool,
+    /// True once the agent is about to stop. It waits until all receivers are dropped.
+    pub stopping: watch::Sender<bool>,
+}
+
 /// Publishes the members of an access token, until it has none. A lease with members is never
 /// revoked: the next incarnation of the agent, or another access token, takes them over without a
 /// gap.
@@ -43,10 +59,11 @@ pub(super) async fn publish(
     token: AccessToken,
     wanted: watch::Receiver<Arc<WantedMembers>>,
     leases: watch::Sender<Vec<SavedLease>>,
+    lingering: Arc<Lingering>,
 ) {
     let client = client.with_access_token(&token);
     let previous_id = saved_lease_id(&leases, &token);
-    let lease = acquire_lease(&client, previous_id, || any_member(&wanted, &token)).await;
+    let lease = acquire_lease(&client, previous_id, &wanted, &token).await;
 
     if let Some(lease) = lease {
         let mode = client.mode();
@@ -60,6 +77,7 @@ pub(super) async fn publish(
         let is_empty = tokio::select! {
             is_empty = publisher.run() => is_empty,
             () = keep_saving_lease_id(&leases, &token, &lease) => false,
+            () = keep_lingering(&lease, &lingering), if mode == Mode::Cp => false,
         };
 
         // `ap` may still apply an abandoned join, which nobody would delete (protocol C6). Any
@@ -77,13 +95,22 @@ pub(super) async fn publish(
 async fn acquire_lease(
     client: &Client,
     saved: Option<LeaseId>,
-    any_member: impl Fn() -> Option<MemberKey>,
+    wanted: &watch::Receiver<Arc<WantedMembers>>,
+    token: &AccessToken,
 ) -> Option<Lease> {
+    let any_member = || any_member(wanted, token);
     while let Some(id) = &saved {
-        match client.resume_membership_lease(id, LEASE_TTL).await {
+        let result = match client.resume_membership_lease(id, LEASE_TTL).await {
             Ok(lease) => return Some(lease),
-            Err(error) if is_final(&error) => break,
-            Err(error) => log_failure(any_member().as_ref(), &error),
+            Err(error) if is_final(&error) && client.mode() == Mode::Cp => {
+                let wanted = wanted.borrow().clone();
+                delete_lingering(client, id, &wanted).await
+            }
+            Err(error) => Err(error),
+        };
+        match result {
+            Err(error) if !is_final(&error) => log_failure(any_member().as_ref(), &error),
+            Ok(()) | Err(_) => break,
         }
         sleep(jittered(RETRY_PAUSE)).await;
     }
@@ -96,6 +123,53 @@ async fn acquire_lease(
         sleep(jittered(RETRY_PAUSE)).await;
     }
     None
+}
+
+/// Deletes the unwanted members of a lease that lingers, which would stay critical for a day.
+async fn delete_lingering(
+    client: &Client,
+    id: &LeaseId,
+    wanted: &WantedMembers,
+) -> Result<(), Error> {
+    let query = Query::Lease { lease: id.clone(), page: Page::default() };
+    let QueryResult::Lease(status) = client.query_all(query).await?.value else { return Ok(()) };
+    for entry in status.entries {
+        if let Holder::Member(group, member) = entry.holder
+            && !wanted.contains_key(&(group.clone(), member.clone()))
+        {
+            client.leave(group, member, entry.token).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the lease and each of its replacements linger, until the agent stops in an orderly way. A
+/// machine that is shut down for good must not raise alerts. Never returns.
+async fn keep_lingering(lease: &Lease, lingering: &Lingering) {
+    let terms = LeaseTerms { linger_ms: LINGER.as_millis() as u64, heir: None };
+    let keeping = async {
+        let mut with_terms = None;
+        loop {
+            if lease.remaining() > Duration::ZERO {
+                lingering.is_supported.store(lease.supports_terms(), Ordering::Relaxed);
+            }
+            if lease.supports_terms() && with_terms != Some(lease.id()) {
+                with_terms = lease.set_terms(&terms).await.ok();
+            }
+            sleep(LEASE_ID_PERIOD).await;
+        }
+    };
+
+    let mut stopping = lingering.stopping.subscribe();
+    tokio::select! {
+        _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
+        () = keeping => {}
+    }
+    if lease.supports_terms() {
+        let _ = lease.set_terms(&LeaseTerms::default()).await;
+    }
+    drop(stopping);
+    std::future::pending().await
 }
 
 /// Keeps the saved id up to date, because a [`Lease`] replaces itself when it is lost. Never
@@ -145,9 +219,8 @@ struct MemberPublisher<'a> {
 
 struct JoinedMember {
     granted: GrantedEntry,
-    /// The metadata in the registry. It is unknown after a failed update, which may have been
-    /// applied.
-    meta: Option<Meta>,
+    /// The member in the registry. It is unknown after a failed update, which may have been applied.
+    listing: Option<(Meta, Standing)>,
 }
 
 impl MemberPublisher<'_> {
@@ -167,6 +240,9 @@ impl MemberPublisher<'_> {
             }
             let mut has_succeeded = errors.is_empty();
 
+            // Hiding a failing service is as urgent as a leave.
+            has_succeeded &= self.join(&wanted, Standing::Hidden).await;
+
             // Anti-entropy also runs before the publisher ends, which it does when it has no member
             // left and another attempt would not help.
             if own_member.is_none() || Instant::now() >= next_anti_entropy {
@@ -183,7 +259,7 @@ impl MemberPublisher<'_> {
                 next_anti_entropy = Instant::now() + jittered(ANTI_ENTROPY_PERIOD);
             }
 
-            has_succeeded &= self.join(&wanted).await;
+            has_succeeded &= self.join(&wanted, Standing::Shown).await;
 
             // A failed request has an unknown outcome, so the retry includes anti-entropy.
             if !has_succeeded {
@@ -199,8 +275,9 @@ impl MemberPublisher<'_> {
 
     /// Releases the members that this access token no longer has. Returns the failures.
     async fn leave(&mut self, wanted: &WantedMembers) -> Vec<Error> {
-        let is_own =
-            |key: &MemberKey| wanted.get(key).is_some_and(|member| member.token == self.token);
+        let is_own = |key: &MemberKey| {
+            publishable(self.lease, wanted, key).is_some_and(|member| member.token == self.token)
+        };
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
 
         let mut errors = Vec::new();
@@ -219,7 +296,7 @@ impl MemberPublisher<'_> {
     ) -> Result<(), Error> {
         // The member now belongs to another access token, whose publisher takes it over without a
         // gap.
-        if wanted.contains_key(key) {
+        if wanted.get(key).is_some_and(|member| !member.is_hidden()) {
             self.lease.forget(&joined.granted);
             return Ok(());
         }
@@ -231,31 +308,36 @@ impl MemberPublisher<'_> {
         Ok(())
     }
 
-    /// Joins the members that are new or have changed. Returns whether all have joined.
-    async fn join(&mut self, wanted: &WantedMembers) -> bool {
+    /// Joins the members with this standing that are new or have changed. Returns whether all have
+    /// joined.
+    async fn join(&mut self, wanted: &WantedMembers, standing: Standing) -> bool {
         let mut pending = Vec::new();
-        for (key, member) in wanted {
-            let published = self.joined.get(key).and_then(|joined| joined.meta.as_ref());
-            if member.token == self.token && published != Some(&member.meta) {
-                pending.push((key, &member.meta));
+        for key in wanted.keys() {
+            let published = self.joined.get(key).and_then(|joined| joined.listing.as_ref());
+            if let Some(member) = publishable(self.lease, wanted, key)
+                && member.token == self.token
+                && member.standing == standing
+                && published != Some(&member.listing())
+            {
+                pending.push((key, member));
             }
         }
 
         let mut has_succeeded = true;
         for batch in pending.chunks(CONCURRENCY) {
-            let joins =
-                batch.iter().map(|((group, member), meta)| self.lease.join(group, member, *meta));
-            let results = join_all(joins).await;
-            for (&(key, meta), result) in batch.iter().zip(results) {
+            let results = join_all(batch.iter().map(|(key, it)| self.join_one(key, it))).await;
+            for (&(key, member), result) in batch.iter().zip(results) {
                 match result {
                     Ok(granted) => {
-                        let joined = JoinedMember { granted, meta: Some(meta.clone()) };
+                        let joined = JoinedMember { granted, listing: Some(member.listing()) };
                         self.joined.insert(key.clone(), joined);
                     }
                     Err(error) => {
                         log_failure(Some(key), &error);
-                        if let Some(joined) = self.joined.get_mut(key) {
-                            joined.meta = None;
+                        if member.is_hidden() {
+                            self.joined.remove(key);
+                        } else if let Some(joined) = self.joined.get_mut(key) {
+                            joined.listing = None;
                         }
                         has_succeeded = false;
                     }
@@ -271,12 +353,31 @@ impl MemberPublisher<'_> {
         has_succeeded
     }
 
+    async fn join_one(
+        &self,
+        key: &MemberKey,
+        wanted: &WantedMember,
+    ) -> Result<GrantedEntry, Error> {
+        let (group, member) = key;
+        if !wanted.is_hidden() {
+            return self.lease.join(group, member, &wanted.meta).await;
+        }
+
+        // A failing service must not stay shown, for example because the registry is full.
+        let result = self.lease.join_hidden(group, member, &wanted.meta).await;
+        if let (Err(_), Some(joined)) = (&result, self.joined.get(key)) {
+            let _ = self.lease.release(&joined.granted).await;
+        }
+        result
+    }
+
     /// Runs anti-entropy once. Returns the number of members that remain in the lease.
     async fn delete_unwanted_entries(&self, wanted: &WantedMembers) -> Result<usize, Error> {
         let mut remaining = 0;
         for entry in self.lease.reconcile().await? {
             let Holder::Member(group, member) = entry.holder else { continue };
-            if wanted.contains_key(&(group.clone(), member.clone())) {
+            let wanted = wanted.get(&(group.clone(), member.clone()));
+            if wanted.is_some_and(|wanted| entry.hidden || !wanted.is_hidden()) {
                 remaining += 1;
             } else {
                 self.client.leave(group, member, entry.token).await?;
@@ -284,6 +385,15 @@ impl MemberPublisher<'_> {
         }
         Ok(remaining)
     }
+}
+
+/// Returns a wanted member, unless it is hidden and the lease's cluster has no such members.
+fn publishable<'a>(
+    lease: &Lease,
+    wanted: &'a WantedMembers,
+    key: &MemberKey,
+) -> Option<&'a WantedMember> {
+    wanted.get(key).filter(|member| !member.is_hidden() || lease.supports_terms())
 }
 
 /// Returns one wanted member of an access token, if it has any. Log lines name it as an example.

@@ -9,9 +9,11 @@
 //! version.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_api::Mode;
 use quorate_client::{AccessToken, Client};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
@@ -20,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::check::{CheckDefinition, CheckKind};
 use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
-use super::publisher::publish;
+use super::publisher::{Lingering, publish};
 use super::registration::{LocalRegistration, MemberKey};
-use super::table::{RegistrationTable, WantedMembers};
+use super::table::{RegistrationTable, WantedMember, WantedMembers};
 use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::health::{HealthStatus, HealthTracker};
@@ -58,6 +60,7 @@ pub(crate) struct Registrar {
     wanted: watch::Sender<Arc<WantedMembers>>,
     /// The leases that the publishers use, or are about to resume.
     leases: watch::Sender<Vec<SavedLease>>,
+    lingering: Arc<Lingering>,
 }
 
 /// The last attempt to save the table.
@@ -68,7 +71,7 @@ struct SaveAttempt {
     result: Result<(), String>,
 }
 
-/// The task that runs an HTTP or TCP check.
+/// The task that runs a probe.
 struct RunningProbe {
     definition: Arc<CheckDefinition>,
     task: AbortHandle,
@@ -81,10 +84,13 @@ impl Registrar {
         config: Config,
         catalog: Arc<Catalog>,
         saved: SavedRegistrations,
+        stopping: watch::Sender<bool>,
     ) -> Self {
-        let table = RegistrationTable::new(config.clone(), saved.rows);
+        let is_cp = client.mode() == Mode::Cp;
+        let mut table = RegistrationTable::new(config.clone(), saved.rows);
+        table.publishes_critical = is_cp;
         for (key, member) in table.wanted(|_| true) {
-            catalog.set_wanted(&key, Some(member.meta));
+            catalog.set_wanted(&key, Some(member.listing()));
         }
 
         Self {
@@ -96,7 +102,13 @@ impl Registrar {
             saved: watch::Sender::new(SaveAttempt { version: 0, result: Ok(()) }),
             wanted: watch::Sender::default(),
             leases: watch::Sender::new(saved.leases),
+            lingering: Arc::new(Lingering { is_supported: AtomicBool::new(is_cp), stopping }),
         }
+    }
+
+    /// Returns whether the registry keeps critical instances, as far as this agent knows.
+    pub fn lists_critical(&self) -> bool {
+        self.lingering.is_supported.load(Ordering::Relaxed)
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&RegistrationTable) -> T) -> T {
@@ -172,8 +184,8 @@ impl Registrar {
         let (group, member) = key;
         let catalog = self.catalog.read();
         let Ok(listed) = catalog.member(group, member) else { return false };
-        match (listed, wanted.get(key)) {
-            (Some(listed), Some(wanted)) => !listed.is_described_by(&wanted.meta),
+        match (listed, wanted.get(key).filter(|it| !it.is_hidden() || self.lists_critical())) {
+            (Some(listed), Some(wanted)) => !listed.is_described_by(&wanted.meta, wanted.standing),
             (Some(_), None) | (None, Some(_)) => true,
             (None, None) => false,
         }
@@ -194,7 +206,7 @@ impl Registrar {
 
             let wanted = table.wanted(|key| touched.contains(key));
             for key in touched {
-                self.catalog.set_wanted(key, wanted.get(key).map(|member| member.meta.clone()));
+                self.catalog.set_wanted(key, wanted.get(key).map(WantedMember::listing));
             }
         }
         (result, touched)
@@ -297,7 +309,7 @@ impl Registrar {
     }
 
     /// Keeps asking whether the servers still accept each access token. A lease cannot tell,
-    /// because a service whose checks fail has none.
+    /// because in `ap` a service whose checks fail has none.
     async fn confirm_tokens(&self) {
         loop {
             sleep(jittered(CONFIRM_PERIOD)).await;
@@ -332,7 +344,7 @@ impl Registrar {
         Ok(())
     }
 
-    /// Keeps one task running for each HTTP and TCP check.
+    /// Keeps one task running for each probe.
     async fn run_probes(self: &Arc<Self>) {
         let mut changes = self.changes();
         let mut tasks = JoinSet::new();
@@ -380,7 +392,7 @@ impl Registrar {
         }
     }
 
-    /// Keeps one publisher running for each access token that has a healthy service or a lease.
+    /// Keeps one publisher running for each access token that has a wanted member or a lease.
     async fn run_publishers(&self) {
         let mut changes = self.changes();
         let mut tasks = JoinSet::new();
@@ -390,7 +402,7 @@ impl Registrar {
             let wanted = Arc::new(self.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
 
-            // A saved lease needs a publisher even without a healthy service, because it may still
+            // A saved lease needs a publisher even without a wanted member, because it may still
             // hold members from before a restart.
             let leases = self.leases.borrow().clone();
             let member_tokens = wanted.values().map(|member| &member.token);
@@ -418,6 +430,7 @@ impl Registrar {
             token.clone(),
             self.wanted.subscribe(),
             self.leases.clone(),
+            self.lingering.clone(),
         );
         tasks.spawn(async move {
             publishing.await;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_api::{Group, IdentError, Member, Meta};
+use quorate_api::{Group, IdentError, META_LEN_MAX, Member, Meta};
 use quorate_client::AccessToken;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -136,7 +136,7 @@ impl LocalRegistration {
         self.checks.iter().find(|check| check.id() == id)
     }
 
-    /// Returns whether the registration is probed, and published while it is healthy.
+    /// Returns whether the registration is probed and published.
     pub(super) fn is_active(&self) -> bool {
         !self.is_provisional && (!self.is_suspended || !self.needs_token())
     }
@@ -198,35 +198,44 @@ fn text_cost(definition: &impl Serialize) -> usize {
 pub(super) struct MemberServices {
     /// The access token of the newest service.
     pub token: AccessToken,
-    /// The metadata that each service has while it is healthy, oldest first.
+    /// The metadata of each service, oldest first.
     pub instances: Vec<Value>,
 }
 
-/// Groups services, which are given oldest first, by their member. `machine_rows` are the checks of
-/// the machine.
+/// Groups services, which are given oldest first, by their member, with the metadata that they have
+/// while they are healthy. `machine_rows` are the checks of the machine.
 pub(super) fn group_by_member<'a>(
     config: &Config,
     rows: impl Iterator<Item = &'a LocalRegistration>,
     machine_rows: &[&LocalRegistration],
     is_selected: impl Fn(&MemberKey) -> bool,
 ) -> BTreeMap<MemberKey, MemberServices> {
-    let mut members = BTreeMap::<_, MemberServices>::new();
-    for row in rows {
-        let (Some(service), Some(key)) = (&row.service, row.key()) else { continue };
-        if !is_selected(&key) {
-            continue;
-        }
-
-        // The word "critical" is never published. It is longer than the other statuses, so a full
-        // member would seem too large as soon as its checks failed.
+    // The word "critical" is longer than the other statuses, so a full member would seem too large
+    // as soon as its checks failed.
+    group_with_checks(config, rows, is_selected, |row| {
         let mut checks = summaries(row, machine_rows, |check| !check.is_maintenance());
         for check in &mut checks {
             check.status = check.status.min(HealthStatus::Warning);
         }
+        checks
+    })
+}
 
-        let member = members.entry(key).or_default();
-        member.token.clone_from(&row.token);
-        member.instances.push(service.instance_meta(config, checks));
+/// Groups services like [`group_by_member`], with the checks that a function returns.
+pub(super) fn group_with_checks<'a>(
+    config: &Config,
+    rows: impl Iterator<Item = &'a LocalRegistration>,
+    is_selected: impl Fn(&MemberKey) -> bool,
+    checks: impl Fn(&LocalRegistration) -> Vec<CheckSummary>,
+) -> BTreeMap<MemberKey, MemberServices> {
+    let mut members = BTreeMap::<_, MemberServices>::new();
+    for row in rows {
+        let (Some(service), Some(key)) = (&row.service, row.key()) else { continue };
+        if is_selected(&key) {
+            let member = members.entry(key).or_default();
+            member.token.clone_from(&row.token);
+            member.instances.push(service.instance_meta(config, checks(row)));
+        }
     }
     members
 }
@@ -251,17 +260,25 @@ pub(super) fn summaries(
 
 /// Combines the metadata of a member's instances, oldest first. [`Instance::expand`] reverses this.
 /// Fails if the result is too large for the registry.
-pub(super) fn member_meta(mut instances: Vec<Value>) -> Result<Meta, IdentError> {
+pub(super) fn member_meta(instances: Vec<Value>) -> Result<Meta, IdentError> {
+    mixed_member_meta(instances, Vec::new())
+}
+
+/// Works like [`member_meta`] for a member that has both healthy and critical instances.
+pub(super) fn mixed_member_meta(
+    mut instances: Vec<Value>,
+    critical: Vec<Value>,
+) -> Result<Meta, IdentError> {
     let tags = instances.iter().filter_map(|meta| meta["tags"].as_array()).flatten();
     let all_tags = json!(BTreeSet::from_iter(tags.filter_map(Value::as_str)));
 
     // A reader that does not know shared members sees the newest instance, with the tags of all.
     let mut newest = instances.pop().expect("a member has an instance");
-    if !instances.is_empty() {
+    if !instances.is_empty() || !critical.is_empty() {
         let own_tags = std::mem::replace(&mut newest["tags"], all_tags);
-        newest[SharedMember::KEY] = json!(SharedMember { own_tags, others: instances });
+        newest[SharedMember::KEY] = json!(SharedMember { own_tags, others: instances, critical });
     }
-    newest.to_string().parse()
+    Meta::parse_up_to(&newest.to_string(), META_LEN_MAX)
 }
 
 /// Writes an access token in plain text, for the registrations file.

@@ -98,6 +98,14 @@ impl Action {
         self
     }
 
+    /// Returns the metadata that the action writes.
+    pub fn meta(&self) -> Option<&Meta> {
+        match self {
+            Action::Register { meta, .. } | Action::Join { meta, .. } => Some(meta),
+            _ => None,
+        }
+    }
+
     /// Returns the lease that the action binds an entry to.
     pub fn lease_bound_to(&self) -> Option<&LeaseId> {
         match self {
@@ -137,6 +145,10 @@ impl Action {
         // any other condition could fail because of the first attempt.
         let is_conditional =
             matches!(self, Action::Register { condition, .. } if *condition != Condition::Free);
-        self.retry_is_safe() || (self.lease_used() == Some(lease) && !is_conditional)
+        let used = match self {
+            Action::CreateLease { lease, .. } => lease.as_ref(),
+            _ => self.lease_used(),
+        };
+        self.retry_is_safe() || (used == Some(lease) && !is_conditional)
     }
 }

@@ -41,10 +41,11 @@ pub struct Entry {
     pub node: NodeId,
     /// The time of the registration, by that node's clock.
     pub since: UnixMillis,
-    /// `ap`: true if this node omits the entry from ordinary reads, because it has not heard from
-    /// any node that keeps the entry's lease alive. A client sees such entries with
-    /// `include=hidden`.
+    /// True if ordinary reads omit the entry. In `ap`, this node has not heard from any node that
+    /// keeps the entry's lease alive. In `cp`, it is a member that has joined as hidden, or lingers.
     pub hidden: bool,
+    /// `cp`: true if the entry's lease has ended, and only [lingers](crate::LeaseTerms).
+    pub lingering: bool,
 }
 
 impl Entry {
@@ -56,10 +57,16 @@ impl Entry {
         }
     }
 
+    /// Returns whether this fencing token still entitles its holder to the entry.
+    pub fn is_current(&self, token: Token) -> bool {
+        self.token == token && !self.lingering
+    }
+
     /// Returns whether this is a name that this owner has under this lease.
     pub fn is_held_by(&self, owner: &Owner, lease: &LeaseId) -> bool {
         matches!(&self.holder, Holder::Owner(_, own) if own == owner)
             && self.lease.as_ref() == Some(lease)
+            && !self.lingering
     }
 }
 

@@ -121,7 +121,7 @@ pub enum Change {
     Joined { entry: Entry },
     /// A membership was deleted.
     Left { entry: Entry, reason: EndReason },
-    /// A lease expired. Its entries are deleted in the same change set.
+    /// A lease expired. Its entries are deleted in the same change set, unless it lingers.
     LeaseExpired { lease: LeaseId },
     /// A grant lost its name in a conflict.
     Conflict { record: ConflictRecord },
@@ -164,6 +164,19 @@ impl Change {
             | Change::Joined { entry }
             | Change::Left { entry, .. } => Some(entry),
             Change::Conflict { .. } | Change::LeaseExpired { .. } => None,
+        }
+    }
+
+    /// Omits the large metadata of the change's entries.
+    pub fn omit_large_meta(&mut self) {
+        match self {
+            Change::Registered { entry, previous } | Change::Updated { entry, previous } => {
+                entry.meta.omit_if_large();
+                previous.iter_mut().for_each(|previous| previous.meta.omit_if_large());
+            }
+            Change::Ended { entry, .. } => entry.meta.omit_if_large(),
+            // Only names have large metadata.
+            _ => {}
         }
     }
 

@@ -19,7 +19,7 @@ pub const GUARDS_MAX: usize = 1_000;
 /// A condition on a name, without which a write in `cp` is not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Guard {
-    /// The name has this fencing token.
+    /// The name has this fencing token, and its lease has not ended.
     Token(Name, Token),
     /// The name's entry is unchanged since this revision.
     Revision(Name, Revision),
@@ -37,7 +37,7 @@ impl Guard {
     /// Returns whether the guard holds if its name has this entry.
     pub fn holds(&self, current: Option<&Entry>) -> bool {
         match self {
-            Self::Token(_, token) => current.is_some_and(|entry| entry.token == *token),
+            Self::Token(_, token) => current.is_some_and(|entry| entry.is_current(*token)),
             Self::Revision(_, revision) => current.is_some_and(|entry| entry.revision == *revision),
             Self::Absent(_) => current.is_none(),
         }

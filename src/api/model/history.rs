@@ -15,7 +15,7 @@ use super::token::Token;
 pub struct NameHistory {
     /// The grants that have ended, oldest first.
     pub past: Vec<PastGrant>,
-    /// The entry, unless the name is free.
+    /// The entry, unless the name is free or only lingers.
     pub current: Option<Entry>,
 }
 

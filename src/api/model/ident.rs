@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`Name`], [`Group`], [`Member`], [`Owner`] | 1 to 512 bytes, without control characters |
 //! | [`LeaseId`], [`RecordId`], [`CredentialName`] | 1 to 128 visible ASCII characters |
-//! | [`Meta`] | a JSON object of at most 16 KiB that passes [`portable_json`] |
+//! | [`Meta`] | a JSON object of at most 700 KiB that passes [`portable_json`] |
 //!
 //! Only an owner may be `.` or `..`, because the other strings can be segments of a URL's path.
 //! Data that a server has already [committed] is not validated again.
@@ -21,7 +21,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::de::Visitor;
+use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::committed;
@@ -34,8 +34,10 @@ pub const SERVERS_MAX: u16 = 15;
 
 /// Maximum length of a name, group, owner or member, in bytes of UTF-8.
 pub const IDENT_LEN_MAX: usize = 512;
-/// Maximum length of an entry's metadata, in bytes of JSON as sent.
+/// Maximum length of ordinary metadata, in bytes of JSON without white space.
 pub const META_LEN_MAX: usize = 16 * 1024;
+/// Maximum length of the metadata of a name in `cp`. It has room for 512 KiB in Base64.
+pub const LARGE_META_LEN_MAX: usize = 700 * 1024;
 /// Maximum length of the id of a lease, conflict record or credential, in bytes.
 pub const ID_LEN_MAX: usize = 128;
 
@@ -62,8 +64,9 @@ pub enum IdentError {
 }
 
 /// Implements conversions for a type that is parsed from a string and serialised as that string.
+/// `$parse` validates the string when it is deserialised.
 macro_rules! text_conversions {
-    ($type:ident) => {
+    ($type:ident, $parse:expr) => {
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.serialize_str(self.as_str())
@@ -72,7 +75,8 @@ macro_rules! text_conversions {
 
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_string(TextVisitor { wrap_unchecked: $type::committed })
+                let visitor = TextVisitor { parse: $parse, wrap_unchecked: $type::committed };
+                deserializer.deserialize_string(visitor)
             }
         }
 
@@ -103,11 +107,12 @@ macro_rules! text_conversions {
 /// A visitor that parses a string without an intermediate copy, which matters because messages
 /// consist mostly of strings.
 struct TextVisitor<T> {
+    parse: fn(&str) -> Result<T, IdentError>,
     /// The constructor for [committed] data, which skips validation.
     wrap_unchecked: fn(&str) -> T,
 }
 
-impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
+impl<T> Visitor<'_> for TextVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -118,7 +123,7 @@ impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
         if committed::is_decoding() {
             return Ok((self.wrap_unchecked)(text));
         }
-        text.parse().map_err(E::custom)
+        (self.parse)(text).map_err(E::custom)
     }
 }
 
@@ -130,7 +135,7 @@ macro_rules! ident {
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $type(Arc<str>);
 
-        text_conversions!($type);
+        text_conversions!($type, str::parse);
 
         impl $type {
             /// Wraps a string without validating it. Only for servers that read data which they
@@ -251,15 +256,19 @@ fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
     check_not_dots(what, text)
 }
 
-/// An entry's metadata: a JSON object of at most 16 KiB. It is kept as the text that was sent,
-/// minus white space. The registries only store and compare it.
+/// An entry's metadata: a JSON object. It is kept as the text that was sent, minus white space. The
+/// registries only store and compare it.
+///
+/// Metadata above 16 KiB is *large*. Only a name in `cp` may have that, up to 700 KiB. A lookup
+/// returns it, whereas events, lists and the responses to writes [omit](Self::is_omitted) it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Meta(
-    /// None for the empty object, which most entries have.
+    /// None for the empty object, which most entries have. An empty text for omitted metadata.
     Option<Arc<str>>,
 );
 
-text_conversions!(Meta);
+// Neither `ap` nor cluster version 3 has large metadata.
+text_conversions!(Meta, |text| Meta::parse_up_to(text, META_LEN_MAX));
 
 impl Meta {
     const EMPTY: &str = "{}";
@@ -269,10 +278,48 @@ impl Meta {
         Self(None)
     }
 
+    /// Returns the placeholder for large metadata, which reads as the empty object.
+    pub fn omitted() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// Returns whether this only stands for large metadata, which a lookup of the name returns.
+    pub fn is_omitted(&self) -> bool {
+        self.0.as_deref() == Some("")
+    }
+
+    /// Returns whether the metadata is longer than [`META_LEN_MAX`].
+    pub fn is_large(&self) -> bool {
+        self.size() > META_LEN_MAX
+    }
+
+    /// Replaces the metadata by its placeholder if it is large.
+    pub fn omit_if_large(&mut self) {
+        if self.is_large() {
+            *self = Self::omitted();
+        }
+    }
+
+    /// Parses a JSON object that has at most `len_max` bytes without its white space.
+    pub fn parse_up_to(text: &str, len_max: usize) -> Result<Self, IdentError> {
+        // Most entries have no metadata, and need neither parsing nor an allocation.
+        if text == Self::EMPTY {
+            return Ok(Self::empty());
+        }
+
+        let what = "metadata";
+        if !text.trim_start().starts_with('{') || !is_json(text) {
+            return Err(IdentError::Malformed { what, reason: "must be a JSON object" });
+        }
+        let compact = compact_json(what, text)?;
+        check_len(what, &compact, len_max)?;
+        Ok(Self::committed(&compact))
+    }
+
     /// Serializes a value, such as a struct or a map.
     ///
     /// # Errors
-    /// Fails unless the value becomes a JSON object of at most 16 KiB.
+    /// Fails unless the value becomes a JSON object of at most 700 KiB.
     pub fn encode(value: &impl Serialize) -> serde_json::Result<Self> {
         serde_json::to_string(value)?.parse().map_err(serde::ser::Error::custom)
     }
@@ -286,13 +333,14 @@ impl Meta {
     }
 
     /// Wraps a string that was validated before it was committed.
-    fn committed(text: &str) -> Self {
+    #[doc(hidden)]
+    pub fn committed(text: &str) -> Self {
         if text == Self::EMPTY { Self::empty() } else { Self(Some(text.into())) }
     }
 
     /// Returns the object as compact JSON.
     pub fn as_str(&self) -> &str {
-        self.0.as_deref().unwrap_or(Self::EMPTY)
+        self.0.as_deref().filter(|text| !text.is_empty()).unwrap_or(Self::EMPTY)
     }
 
     /// Returns the size in bytes that counts towards the limits of pages, queues and histories.
@@ -303,13 +351,14 @@ impl Meta {
 
 impl fmt::Debug for Meta {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Meta").field(&self.as_str()).finish()
+        let text = if self.is_omitted() { "omitted" } else { self.as_str() };
+        f.debug_tuple("Meta").field(&text).finish()
     }
 }
 
 impl Ord for Meta {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.as_str().cmp(other.as_str())
+        (self.as_str(), self.is_omitted()).cmp(&(other.as_str(), other.is_omitted()))
     }
 }
 
@@ -323,30 +372,7 @@ impl FromStr for Meta {
     type Err = IdentError;
 
     fn from_str(text: &str) -> Result<Self, IdentError> {
-        let what = "metadata";
-        if text.len() > META_LEN_MAX {
-            return Err(IdentError::TooLong { what, len: text.len(), max: META_LEN_MAX });
-        }
-
-        // Most entries have no metadata, and need neither parsing nor an allocation.
-        if text == Self::EMPTY {
-            return Ok(Self::empty());
-        }
-
-        let not_an_object = IdentError::Malformed { what, reason: "must be a JSON object" };
-        if !text.trim_start().starts_with('{') {
-            return Err(not_an_object);
-        }
-
-        match portable_json(what, text) {
-            Ok(compact) => Ok(Self::committed(&compact)),
-            // `portable_json` assumes that its input is JSON. If the text is not even that, an
-            // error about a limit or a surrogate would mislead.
-            Err(_) if serde_json::from_str::<serde::de::IgnoredAny>(text).is_err() => {
-                Err(not_an_object)
-            }
-            Err(error) => Err(error),
-        }
+        Self::parse_up_to(text, LARGE_META_LEN_MAX)
     }
 }
 
@@ -357,20 +383,34 @@ const JSON_DEPTH_MAX: usize = 32;
 const NUMBER_LEN_MAX: usize = 100;
 /// Maximum length of a number with an exponent. Erlang's parser jiffy overflows on longer ones.
 const EXPONENT_NUMBER_LEN_MAX: usize = 30;
+const UNREADABLE: &str =
+    "contains something that JSON parsers reject, such as an unpaired surrogate (\\ud800)";
 
 /// Checks that the JSON parsers of common languages can read a text. Servers pass the text on as it
 /// was sent, so one bad entry would break every list and stream that contains it. Returns the text
 /// without white space, preserving all digits of numbers and the order of keys. `what` names the
 /// value in error messages.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
+    if !is_json(json) {
+        return Err(IdentError::Malformed { what, reason: UNREADABLE });
+    }
+    compact_json(what, json)
+}
+
+/// Checks the syntax without building the value, which could take 40 times the memory of its text.
+fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Does the work of [`portable_json`] for a text whose syntax is valid.
+fn compact_json(what: &'static str, json: &str) -> Result<String, IdentError> {
     let reject = |reason| Err(IdentError::Malformed { what, reason });
     let mut compact = String::with_capacity(json.len());
     let mut rest = json.trim_ascii_start();
     let mut depth = 0_usize;
 
     // Copy the text one lexeme (a string, a number or a single character) at a time, which drops
-    // the white space and keeps everything else as it was sent. This pass checks only the limits,
-    // and tolerates invalid syntax.
+    // the white space and keeps everything else as it was sent.
     while let Some(first) = rest.chars().next() {
         let (lexeme, after) = rest.split_at(lexeme_len(first, rest));
         match first {
@@ -385,20 +425,16 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
                      (30 with an exponent): send it as a string",
                 );
             }
+            '"' if lexeme.contains("\\u") && serde_json::from_str::<String>(lexeme).is_err() => {
+                return reject(UNREADABLE);
+            }
             _ => {}
         }
 
         compact.push_str(lexeme);
         rest = after.trim_ascii_start();
     }
-
-    // Check the syntax of the original text. Without white space, the invalid `1 2` would be `12`.
-    match serde_json::from_str::<serde_json::Value>(json) {
-        Ok(_) => Ok(compact),
-        Err(_) => reject(
-            "contains something that JSON parsers reject, such as an unpaired surrogate (\\ud800)",
-        ),
-    }
+    Ok(compact)
 }
 
 /// Returns the length of the string, number or single character at the beginning of a JSON text.

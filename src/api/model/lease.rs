@@ -20,7 +20,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ConflictRecord, Entry, Holder};
-use super::ident::{CredentialName, IdentError, LeaseId, RecordId};
+use super::ident::{CredentialName, ID_LEN_MAX, IdentError, LeaseId, Owner, RecordId};
 use super::token::Token;
 
 /// Minimum TTL of a lease.
@@ -29,6 +29,30 @@ pub const TTL_MS_MIN: u64 = 1_000;
 pub const TTL_MS_MAX: u64 = 86_400_000;
 /// Maximum number of leases, fencing tokens or conflict records in one keep-alive.
 pub const KEEP_ALIVE_LEN_MAX: usize = 1_000;
+
+/// Maximum number of entries of a lease with [`LeaseTerms`], because they all change in one step.
+pub const LINGERING_ENTRIES_MAX: u64 = 10_000;
+
+/// `cp`: what becomes of a lease's entries once it has expired or was revoked (protocol C24).
+///
+/// The lease first *lingers*: it takes no keep-alive or entry, its names stay taken, and its members
+/// are hidden. Then its names pass to the heir, and all other entries are deleted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTerms {
+    /// The least time for which the lease lingers, up to [`TTL_MS_MAX`].
+    pub linger_ms: u64,
+    /// The owner that gets the names, with their metadata and without a lease. It has at most 128
+    /// bytes. If a name's owner begins with the lease's id, the heir replaces only that part.
+    pub heir: Option<Owner>,
+}
+
+impl LeaseTerms {
+    /// Returns whether the terms are within their limits.
+    pub fn is_valid(&self) -> bool {
+        self.linger_ms <= TTL_MS_MAX
+            && self.heir.as_ref().is_none_or(|heir| heir.as_str().len() <= ID_LEN_MAX)
+    }
+}
 
 /// A summary of a live lease, as used in lists.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -94,4 +94,33 @@ pub enum Rejection {
     GuardFailed { name: Name, current: Option<Entry> },
     /// Another command of the same guarded batch was rejected. A client gets only that rejection.
     Aborted,
+    /// The lease has [terms](crate::LeaseTerms), and would have too many entries for them.
+    LeaseFull,
+}
+
+impl Outcome {
+    /// Returns the entry that the command has written, or has found in its way.
+    pub fn entry_mut(&mut self) -> Option<&mut Entry> {
+        match self {
+            Self::Granted { entry, .. } | Self::Held { entry } => Some(entry),
+            Self::Rejected(rejection) => rejection.current_mut(),
+            Self::Ended(_) | Self::LeaseCreated { .. } | Self::LeaseHeld { .. } => None,
+        }
+    }
+}
+
+impl Rejection {
+    /// Returns the entry that the command has found.
+    pub fn current_mut(&mut self) -> Option<&mut Entry> {
+        match self {
+            Self::NameTaken { current }
+            | Self::Queued { current }
+            | Self::NameExists { current }
+            | Self::MemberLeased { current } => Some(current),
+            Self::TokenStale { current }
+            | Self::RevisionStale { current }
+            | Self::GuardFailed { current, .. } => current.as_mut(),
+            _ => None,
+        }
+    }
 }

@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::error::DecodeError;
 use super::json::{NumberText, is_false, raw, rfc3339};
 use crate::model::entry::{Entry, Holder, UnixMillis};
-use crate::model::ident::Mode;
+use crate::model::ident::{Meta, Mode};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner};
 
 /// A name with its owner, or a group with one member.
@@ -48,10 +48,13 @@ pub struct EntryBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub member: Option<Cow<'a, str>>,
-    /// The metadata: a JSON object of at most 16 KiB, or `{}` if none was given.
+    /// The metadata: a JSON object, which is `{}` if none was given.
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
+    /// `cp`: true if `meta` is `{}` in place of metadata above 16 KiB, which a lookup returns.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub meta_omitted: bool,
     /// The lease that the entry is bound to. The entry is deleted when the lease expires or is
     /// revoked.
     pub lease: Option<Cow<'a, str>>,
@@ -71,10 +74,14 @@ pub struct EntryBody<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
     pub joined_at: Option<UnixMillis>,
-    /// `ap` with `include=hidden` only. True if this server hides the entry because, for longer
-    /// than the TTL, it has not heard from any server that keeps the entry's lease alive.
+    /// True if ordinary reads omit the entry. In `ap`, this server has not heard from any server
+    /// that keeps the entry's lease alive, for longer than the TTL. In `cp`, it is a member that has
+    /// joined as hidden, or whose lease lingers.
     #[serde(default, skip_serializing_if = "is_false")]
     pub hidden: bool,
+    /// `cp`: true if the entry's lease has ended, and only lingers.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub lingering: bool,
     /// `ap` registration responses only. A grant from the other side of a partition, which this
     /// grant hides.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
@@ -108,6 +115,7 @@ impl<'a> EntryBody<'a> {
             group: None,
             member: None,
             meta: raw(&entry.meta),
+            meta_omitted: entry.meta.is_omitted(),
             lease: entry.lease.as_ref().map(|lease| lease.as_str().into()),
             token: (&entry.token).into(),
             revision: (&entry.revision).into(),
@@ -115,6 +123,7 @@ impl<'a> EntryBody<'a> {
             registered_at: None,
             joined_at: None,
             hidden: entry.hidden,
+            lingering: entry.lingering,
             hides: None,
         };
 
@@ -157,13 +166,14 @@ impl<'a> EntryBody<'a> {
 
         Ok(Entry {
             holder,
-            meta: self.meta.get().parse()?,
+            meta: if self.meta_omitted { Meta::omitted() } else { self.meta.get().parse()? },
             lease: self.lease.as_ref().map(|id| id.parse()).transpose()?,
             token: self.token.token(mode)?,
             revision: self.revision.revision(mode)?,
             node: self.node,
             since,
             hidden: self.hidden,
+            lingering: self.lingering,
         })
     }
 

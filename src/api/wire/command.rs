@@ -20,7 +20,9 @@ use serde_json::value::RawValue;
 use super::guard::GuardBody;
 use super::json::{is_false, raw};
 use crate::model::command::{Action, Condition};
-use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name};
+use crate::model::ident::{
+    Group, IdentError, LARGE_META_LEN_MAX, LeaseId, META_LEN_MAX, Member, Meta, Mode, Name,
+};
 use crate::model::token::{Revision, Token};
 
 /// The reason why a request is not a valid command.
@@ -132,7 +134,7 @@ pub struct RegisterBody<'a> {
     /// An opaque string of 1 to 512 bytes without control characters.
     #[serde(borrow)]
     pub owner: Cow<'a, str>,
-    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
+    /// Metadata: a JSON object of at most 700 KiB in `cp`, and 16 KiB in `ap`. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
@@ -173,12 +175,18 @@ pub struct JoinBody<'a> {
 
 impl RegisterBody<'_> {
     /// Validates the fields, and returns the command that registers the name.
-    pub fn action(self, name: Name, condition: Condition) -> Result<Action, InvalidCommand> {
+    pub fn action(
+        self,
+        mode: Mode,
+        name: Name,
+        condition: Condition,
+    ) -> Result<Action, InvalidCommand> {
         let owner = self.owner.parse()?;
+        let len_max = if mode == Mode::Cp { LARGE_META_LEN_MAX } else { META_LEN_MAX };
         Ok(Action::Register {
             name,
             owner,
-            meta: parse_meta(self.meta)?,
+            meta: parse_meta(self.meta, len_max)?,
             lease: parse_lease(self.lease)?,
             condition,
         })
@@ -191,15 +199,15 @@ impl JoinBody<'_> {
         Ok(Action::Join {
             group,
             member,
-            meta: parse_meta(self.meta)?,
+            meta: parse_meta(self.meta, META_LEN_MAX)?,
             lease: parse_lease(self.lease)?,
         })
     }
 }
 
-fn parse_meta(raw: Option<&RawValue>) -> Result<Meta, InvalidCommand> {
+fn parse_meta(raw: Option<&RawValue>, len_max: usize) -> Result<Meta, InvalidCommand> {
     match raw {
-        Some(raw) => raw.get().parse().map_err(InvalidCommand::Meta),
+        Some(raw) => Meta::parse_up_to(raw.get(), len_max).map_err(InvalidCommand::Meta),
         None => Ok(Meta::empty()),
     }
 }
@@ -240,7 +248,7 @@ pub struct RegisterCommand<'a> {
     pub name: Cow<'a, str>,
     #[serde(borrow)]
     pub owner: Cow<'a, str>,
-    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
+    /// Metadata: a JSON object of at most 700 KiB in `cp`, and 16 KiB in `ap`. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
@@ -384,7 +392,7 @@ impl RegisterCommand<'_> {
         let condition = condition_fields.parse(mode)?;
 
         let body = RegisterBody { owner, meta, lease, ttl_ms: None, guards: None };
-        body.action(name.parse()?, condition)
+        body.action(mode, name.parse()?, condition)
     }
 
     /// Sets the field that expresses a condition. This is the inverse of

@@ -1,8 +1,8 @@
 //! The names of Quorate's own HTTP headers.
 //!
 //! Most are response headers, which say who responded and how far the result can be trusted. They
-//! carry the fields of [`Provenance`](crate::Provenance). [`HEARTBEATS`], [`EPOCH`] and [`WAIT`]
-//! are request headers, and [`CLUSTER_ID`] is used in both directions.
+//! carry the fields of [`Provenance`](crate::Provenance). Those from [`EPOCH`] on are request
+//! headers, and [`CLUSTER_ID`] is used in both directions.
 
 /// The id of the server's cluster. In a request, the id of the cluster that the client expects.
 pub const CLUSTER_ID: &str = "quorate-cluster-id";
@@ -32,6 +32,10 @@ pub const WAIT: &str = "quorate-wait";
 /// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";
+/// `cp`, in a query or a watch: `true` includes hidden members.
+pub const HIDDEN: &str = "quorate-hidden";
+/// `cp`, in a query: whether to return large metadata. By default, only lookups do.
+pub const LARGE_META: &str = "quorate-large-meta";
 
 /// Parses the value of [`PEERS`] or [`ACKS`], such as `1/2`, into `(part, total)`.
 pub fn parse_share(text: &str) -> Option<(usize, usize)> {

@@ -26,10 +26,11 @@ use super::body::{EntryBody, entries};
 use super::cluster::ConflictBody;
 use super::error::DecodeError;
 use super::json::{NumberText, bytes};
-use super::status::{Code, code_rejection};
+use super::outcome::code_rejection;
+use super::status::Code;
 use super::write::Problem;
 use crate::model::ident::{IdentError, LeaseId, Mode, RecordId};
-use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
+use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus, LeaseTerms};
 use crate::model::outcome::Rejection;
 use crate::model::token::{Revision, Token};
 
@@ -45,6 +46,14 @@ pub struct CreateLeaseBody {
     /// the request idempotent. If it is omitted, the registry chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
+    /// `cp`: once the lease has ended, its names stay taken and its members hidden for this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 86_400_000))]
+    pub linger_ms: Option<u64>,
+    /// `cp`: an owner of up to 128 bytes, which then gets the names with their metadata and without
+    /// a lease. If a name's owner begins with the lease's id, this replaces only that part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub heir: Option<String>,
 }
 
 /// A lease.
@@ -214,8 +223,14 @@ pub struct KeepAliveResultBody {
 type KeepAliveResult = Result<KeepAliveReply, Rejection>;
 
 /// Writes the request to create a lease.
-pub fn create(lease: Option<&LeaseId>, ttl_ms: u64) -> Vec<u8> {
-    bytes(64, &CreateLeaseBody { ttl_ms, lease: lease.map(LeaseId::to_string) })
+pub fn create(lease: Option<&LeaseId>, ttl_ms: u64, terms: Option<&LeaseTerms>) -> Vec<u8> {
+    let body = CreateLeaseBody {
+        ttl_ms,
+        lease: lease.map(LeaseId::to_string),
+        linger_ms: terms.map(|terms| terms.linger_ms),
+        heir: terms.and_then(|terms| Some(terms.heir.as_ref()?.to_string())),
+    };
+    bytes(64, &body)
 }
 
 /// Writes the response to the creation of a lease.

@@ -8,7 +8,7 @@
 //! - [`json`]: the values that all bodies share
 //! - [`mod@write`]: from the model to bodies
 //! - [`read`]: from bodies back to the model, or to an [`error`]
-//! - [`status`]: error codes, their HTTP statuses, and when to retry a request
+//! - [`status`], [`outcome`]: error codes, their HTTP statuses, and when to retry a request
 //!
 //! Each of the other modules covers one part of the API:
 //!
@@ -52,6 +52,7 @@ pub mod json;
 pub mod lease;
 pub mod lookup;
 pub mod message;
+pub mod outcome;
 pub mod path;
 pub mod read;
 pub mod sse;

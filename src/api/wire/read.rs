@@ -15,7 +15,8 @@ use super::body::{
 };
 use super::error::DecodeError;
 use super::lease::{self, LeaseBody};
-use super::status::{Code, FailureOutcome, code_rejection};
+use super::outcome::code_rejection;
+use super::status::{Code, FailureOutcome};
 use crate::model::command::Action;
 use crate::model::ident::{Mode, NodeId};
 use crate::model::outcome::{Outcome, Rejection};

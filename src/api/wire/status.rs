@@ -12,19 +12,14 @@
 //! | `no_leader` | not applied | 503 | yes |
 //! | `no_leader` | unknown | 504 | only if the command is idempotent |
 //!
-//! The file also maps the registry's outcomes and rejections to statuses and codes, and formats the
-//! table for the documentation.
+//! The file also formats the table for the documentation.
 //!
 //! To add an error code, add a variant to [`Code`], and a row at the same position of
 //! [`CODE_TABLE`]. Any position will do, because a code is sent only as text. Then declare the code
-//! in each route that can return it, in `src/server/http/`. A code that stands for a [`Rejection`]
-//! is also mapped in [`rejection_code`] and `code_rejection`.
+//! in each route that can return it, in `src/server/http/`. A code that stands for a rejection is
+//! also mapped in [`outcome`](super::outcome).
 
 use std::fmt::Write;
-
-use super::error::DecodeError;
-use crate::model::entry::Entry;
-use crate::model::outcome::{Outcome, Rejection};
 
 /// The `code` of a problem body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,6 +48,8 @@ pub enum Code {
     LeaseExpired,
     /// The lease id is in use with another TTL or credential, or across a partition.
     LeaseTaken,
+    /// A lease that is to linger would have more than 10,000 entries.
+    LeaseFull,
     /// The lease belongs to another credential.
     LeaseForeign,
     /// The write has a lower epoch than its lease.
@@ -254,6 +251,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "That lease id is in use with another TTL or credential, or across a partition. Choose \
              another id.",
+        ),
+        row(
+            LeaseFull,
+            "lease_full",
+            Rejection,
+            409,
+            None,
+            "A lease that is to linger may have at most 10,000 entries. Use another lease.",
         ),
         row(
             LeaseForeign,
@@ -534,99 +539,6 @@ impl Code {
 
 /// The status of a `not_leader` response that redirects the client to the leader.
 pub const REDIRECT_STATUS: u16 = 307;
-
-/// Returns the error code for a rejection by the registry.
-pub fn rejection_code(rejection: &Rejection) -> Code {
-    match rejection {
-        Rejection::NameTaken { .. } => Code::NameTaken,
-        Rejection::NotFound => Code::NotFound,
-        Rejection::TokenStale { .. } => Code::TokenStale,
-        Rejection::RevisionStale { .. } => Code::RevisionStale,
-        Rejection::NameExists { .. } => Code::NameExists,
-        Rejection::MemberLeased { .. } => Code::MemberLeased,
-        Rejection::LeaseUnknown => Code::LeaseUnknown,
-        Rejection::LeaseExpired => Code::LeaseExpired,
-        Rejection::LeaseTaken => Code::LeaseTaken,
-        Rejection::LeaseForeign => Code::LeaseForeign,
-        Rejection::EpochStale { .. } => Code::EpochStale,
-        Rejection::Queued { .. } => Code::Queued,
-        Rejection::GuardFailed { .. } | Rejection::Aborted => Code::GuardFailed,
-    }
-}
-
-/// Returns the rejection that an error code stands for, or `None` for other codes. This is the
-/// inverse of [`rejection_code`]. The other arguments are from the response. Fails if the
-/// rejection needs one of them and the response lacks it.
-pub(super) fn code_rejection(
-    code: Code,
-    current: Option<Entry>,
-    epoch: Option<u64>,
-    guard: Option<&str>,
-) -> Result<Option<Rejection>, DecodeError> {
-    let rejection = match code {
-        Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::Queued => Rejection::Queued { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::GuardFailed => {
-            Rejection::GuardFailed { name: guard.unwrap_or_default().parse()?, current }
-        }
-        Code::NotFound => Rejection::NotFound,
-        Code::TokenStale => Rejection::TokenStale { current },
-        Code::RevisionStale => Rejection::RevisionStale { current },
-        Code::NameExists => Rejection::NameExists { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::MemberLeased => {
-            Rejection::MemberLeased { current: current.ok_or(DecodeError::NoEntry)? }
-        }
-        Code::LeaseUnknown => Rejection::LeaseUnknown,
-        Code::LeaseExpired => Rejection::LeaseExpired,
-        Code::LeaseTaken => Rejection::LeaseTaken,
-        Code::LeaseForeign => Rejection::LeaseForeign,
-        Code::EpochStale => Rejection::EpochStale { epoch: epoch.ok_or(DecodeError::NoEpoch)? },
-
-        // These errors concern the request, the server or the cluster, and not an entry or a lease.
-        Code::Malformed
-        | Code::NodeUnknown
-        | Code::NodeRemoved
-        | Code::NodeUnfit
-        | Code::NodeBehind
-        | Code::QuorumAtRisk
-        | Code::CannotLead
-        | Code::ChangeUnderWay
-        | Code::CredentialRejected
-        | Code::RevisionCompacted
-        | Code::Unsure
-        | Code::Full
-        | Code::Unauthorized
-        | Code::Forbidden
-        | Code::ForeignOrigin
-        | Code::UnknownHost
-        | Code::WrongCluster
-        | Code::NoSuchRoute
-        | Code::MethodNotAllowed
-        | Code::BodyLate
-        | Code::TooLarge
-        | Code::WrongShape => return Ok(None),
-
-        // These are failures, in which the request has produced no result.
-        Code::Overloaded
-        | Code::NoLeader
-        | Code::NoQuorum
-        | Code::Starting
-        | Code::Behind
-        | Code::NotLeader
-        | Code::Timeout
-        | Code::Internal => return Ok(None),
-    };
-    Ok(Some(rejection))
-}
-
-/// Returns the HTTP status of an outcome.
-pub fn outcome_status(outcome: &Outcome) -> u16 {
-    match outcome {
-        Outcome::Granted { .. } | Outcome::LeaseCreated { .. } => 201,
-        Outcome::Held { .. } | Outcome::LeaseHeld { .. } | Outcome::Ended(_) => 200,
-        Outcome::Rejected(rejection) => rejection_code(rejection).row().status,
-    }
-}
 
 /// Returns the table of codes as text, with one line for each code.
 pub fn format_code_table() -> String {

@@ -17,7 +17,8 @@ use super::body::{
 };
 use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
-use super::status::{Code, FailureOutcome, rejection_code};
+use super::outcome::rejection_code;
+use super::status::{Code, FailureOutcome};
 use crate::model::entry::Entry;
 use crate::model::ident::{Group, LeaseId, Meta, Mode, Name, NodeId, Owner};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
@@ -152,6 +153,7 @@ impl<'a> Problem<'a> {
             | Rejection::LeaseUnknown
             | Rejection::LeaseExpired
             | Rejection::LeaseTaken
+            | Rejection::LeaseFull
             | Rejection::LeaseForeign
             | Rejection::EpochStale { .. } => None,
         };

@@ -157,19 +157,9 @@ impl ConsistencyArgs {
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct HiddenArg {
-    /// ap only: include entries whose lease is kept alive on an unreachable server
+    /// Include failing members (cp), or entries whose lease is on an unreachable server (ap)
     #[arg(long = "hidden")]
-    include: bool,
-}
-
-impl HiddenArg {
-    /// Returns whether a query includes hidden entries.
-    pub fn parse(self, mode: Mode) -> Result<bool, UsageError> {
-        if mode == Mode::Cp && self.include {
-            return Err("--hidden is only for ap: cp hides nothing".into());
-        }
-        Ok(self.include)
-    }
+    pub include: bool,
 }
 
 // The paging flags of a list that can also be filtered by prefix.

@@ -277,8 +277,7 @@ fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, Us
         RegistryCommand::Whereis { consistency, hidden, .. }
         | RegistryCommand::Names { consistency, hidden, .. }
         | RegistryCommand::Members { consistency, hidden, .. } => {
-            let include_hidden = hidden.parse(client.mode())?;
-            CallOptions { include_hidden, ..consistency.read_options(client)? }
+            CallOptions { include_hidden: hidden.include, ..consistency.read_options(client)? }
         }
 
         RegistryCommand::Groups { consistency, .. } => consistency.read_options(client)?,

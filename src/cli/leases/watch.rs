@@ -11,8 +11,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_api::{
-    Change, EndReason, Entry, Filter, Group, Mode, Name, PastReason, Position, Revision,
-    WatchEvent, event,
+    Change, EndReason, Entry, Filter, Group, Mode, Name, Position, Revision, WatchEvent, event,
 };
 use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;

@@ -7,6 +7,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -165,15 +166,7 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     if args.dry_run {
         return Ok(runtime.block_on(dry_run(&client, &config)));
     }
-    let result = runtime.block_on(async {
-        tokio::select! {
-            // Install the signal handlers first, to catch a signal that arrives right after the
-            // addresses are printed.
-            biased;
-            () = stop_signal() => Ok(Exit::Yes),
-            result = serve(client, config, args.systemd.ready_timeout()) => result,
-        }
-    });
+    let result = runtime.block_on(serve(client, config, args.systemd.ready_timeout()));
 
     // Waiting for a slow disk could make a restart outlast the agent's leases.
     runtime.shutdown_background();
@@ -273,10 +266,17 @@ async fn dry_run(client: &Client, config: &Config) -> Exit {
     }
 }
 
-/// Opens the agent's ports, and serves them. Returns only on failure.
+/// Opens the agent's ports, and serves them. Returns on failure, or after a signal to stop.
 async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {
     let mut hangups = signal(SignalKind::hangup())?;
-    let agent = Agent::bind(client, config).await.map_err(with_advice)?;
+    let mut stop = pin!(stop_signal());
+    let agent = tokio::select! {
+        // Install the signal handlers first, to catch a signal that arrives right after the
+        // addresses are printed.
+        biased;
+        () = &mut stop => return Ok(Exit::Yes),
+        agent = Agent::bind(client, config) => agent.map_err(with_advice)?,
+    };
 
     let dns = agent.dns_addresses();
     let consul = agent.consul_address();
@@ -300,7 +300,13 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
         }
     };
     let check_readiness = async || agent_readiness(consul).await;
+    let prepared = agent.prepare_stop();
+    let stopped = async {
+        stop.await;
+        prepared.await;
+    };
     tokio::select! {
+        () = stopped => return Ok(Exit::Yes),
         () = agent.run() => {}
         () = reload_on_sighup => {}
         never = systemd::report_start(ready_timeout, check_readiness) => match never {},

@@ -42,6 +42,8 @@ pub(super) struct Bindings {
     pub members_rejoin: bool,
 
     entries: BTreeMap<Holder, Binding>,
+    /// `cp`: the members that the application has last joined as hidden.
+    pub hidden: BTreeSet<Holder>,
 
     // Indexes of `entries`.
     tokens: BTreeMap<Token, Holder>,
@@ -86,6 +88,7 @@ impl Bindings {
             recovery,
             members_rejoin: true,
             entries: BTreeMap::new(),
+            hidden: BTreeSet::new(),
             tokens: BTreeMap::new(),
             digest: TokenDigest::default(),
             meta_digest: TokenDigest::default(),
@@ -135,6 +138,7 @@ impl Bindings {
 
     /// Forgets an entry. Returns its last state, if it was bound.
     pub fn release(&mut self, holder: &Holder) -> Option<EntryState> {
+        self.hidden.remove(holder);
         let loss = NameLoss::Ended { was: holder.clone() };
         self.set_status(holder, EntryStatus::Lost(Box::new(loss)), None)
     }

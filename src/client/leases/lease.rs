@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, DeleteOutcome, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner,
+    Action, DeleteOutcome, Entry, Group, Holder, LeaseId, LeaseTerms, Member, Meta, Mode, Name,
+    Outcome, Owner,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -22,9 +23,10 @@ use super::entry_locks::EntryGuard;
 use super::renewer::{LeaseRenewer, Purpose, lacks_lease};
 use super::status::{EntryState, EntryStatus, NameLoss, Recovery};
 use crate::client::Client;
-use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest};
+use crate::entries::{GrantedEntry, IntoIdent, RegisterRequest, unexpected_outcome};
 use crate::error::{Cause, Causes, Error};
 use crate::event::LeaseLoss;
+use crate::transport::call::Call;
 use crate::transport::epoch::OwnLease;
 use crate::transport::options::{CallOptions, deadline_in};
 
@@ -195,7 +197,40 @@ impl Lease {
         meta: impl IntoIdent<Meta>,
     ) -> Result<GrantedEntry, Error> {
         let action = self.renewer.client.join(group, member).meta(meta).action()?;
+        self.renewer.bindings().hidden.remove(&holder_of(&action));
         Ok(self.bind(action).await?.granted)
+    }
+
+    /// `cp`: joins like [`Lease::join`], as a member that only [`Client::with_hidden`] returns. It
+    /// needs cluster version 4. After an error, the member may still be shown.
+    pub async fn join_hidden(
+        &self,
+        group: impl IntoIdent<Group>,
+        member: impl IntoIdent<Member>,
+        meta: impl IntoIdent<Meta>,
+    ) -> Result<GrantedEntry, Error> {
+        let action = self.renewer.client.join(group, member).meta(meta).action()?;
+        self.renewer.bindings().hidden.insert(holder_of(&action));
+        Ok(self.bind(action).await?.granted)
+    }
+
+    /// Returns whether the lease is in `cp`, and its cluster is known to have version 4.
+    pub fn supports_terms(&self) -> bool {
+        self.own_lease().has_incarnation()
+    }
+
+    /// Sets what becomes of the entries when the current lease ends, and returns that lease's id. A
+    /// replacement has no terms. This needs [`Lease::supports_terms`].
+    pub async fn set_terms(&self, terms: &LeaseTerms) -> Result<LeaseId, Error> {
+        let lease = self.own_lease();
+        let ttl_ms = self.ttl().as_millis() as u64;
+        let action =
+            Action::CreateLease { lease: Some(lease.id.clone()), ttl_ms, credential: None };
+        let call = Call::create_lease_with_terms(&action, terms).under(&lease, Mode::Cp, &action);
+        match self.renewer.client.call(call).await?.value {
+            Outcome::LeaseHeld { lease, .. } => Ok(lease),
+            other => Err(unexpected_outcome(other)),
+        }
     }
 
     /// Deletes an entry that was registered or joined through this lease. In `ap`, it is deleted on
@@ -367,11 +402,7 @@ impl Lease {
     ) -> Result<BoundEntry, Error> {
         let renewer = &self.renewer;
         let deadline = deadline_in(timeout);
-        let holder = match action.clone() {
-            Action::Register { name, owner, .. } => Holder::Owner(name, owner),
-            Action::Join { group, member, .. } => Holder::Member(group, member),
-            _ => unreachable!("only registrations and joins are bound"),
-        };
+        let holder = holder_of(&action);
         let _guard = self.lock_entry(&holder, deadline).await?;
 
         let mut leases = renewer.lease.subscribe();
@@ -424,6 +455,14 @@ impl Lease {
             }
             result => result,
         }
+    }
+}
+
+fn holder_of(action: &Action) -> Holder {
+    match action {
+        Action::Register { name, owner, .. } => Holder::Owner(name.clone(), owner.clone()),
+        Action::Join { group, member, .. } => Holder::Member(group.clone(), member.clone()),
+        _ => unreachable!("only registrations and joins are bound"),
     }
 }
 

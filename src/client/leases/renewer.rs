@@ -220,7 +220,11 @@ impl LeaseRenewer {
 
         let _write = EntryWrite { renewer: self, holder, lease: to, epoch: to.epoch() };
         let mode = client.mode();
+        let is_hidden = self.bindings().hidden.contains(holder);
         let call = match purpose {
+            _ if is_hidden => Call::execute(mode, &action)
+                .amended(|request| request.path.push_str("&hidden=true"))
+                .under(to, mode, &action),
             // A cluster has queues if it enforces epochs.
             Purpose::Wait(wait) if mode == Mode::Cp && to.may_resend(mode, &action) => {
                 Call::register_in_turn(&action, to, wait)

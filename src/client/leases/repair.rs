@@ -242,15 +242,22 @@ impl LeaseRenewer {
     async fn look_up(&self, holder: &Holder) -> Result<Option<Entry>, Error> {
         match holder {
             Holder::Owner(name, _) => self.client.whereis(name).await,
+            Holder::Member(group, member) if self.client.mode() == Mode::Cp => {
+                self.client.with_hidden().membership(group, member).await
+            }
             Holder::Member(group, member) => self.client.membership(group, member).await,
         }
     }
 
     /// Looks a member up, and returns whether a later twin has the membership. False for a name.
     async fn has_later_twin(&self, holder: &Holder, lease: &LeaseId) -> Result<bool, Error> {
-        let Holder::Member(group, member) = holder else { return Ok(false) };
-        let listed = self.client.membership(group, member).await?;
-        Ok(listed.is_some_and(|listed| self.bindings().is_later_twin(&listed, lease)))
+        let Holder::Member(..) = holder else { return Ok(false) };
+        let Some(listed) = self.look_up(holder).await? else { return Ok(false) };
+
+        // A hidden twin gives way to a member that is shown, and a lingering one to any member.
+        let bindings = self.bindings();
+        let gives_way = listed.lingering || (listed.hidden && !bindings.hidden.contains(holder));
+        Ok(!gives_way && bindings.is_later_twin(&listed, lease))
     }
 }
 

@@ -112,6 +112,7 @@ mod tests {
             node: 1,
             since: UnixMillis(0),
             hidden: false,
+            lingering: false,
         }
     }
 

@@ -68,6 +68,12 @@ impl Access {
         self.tls_from(None, identity.map(TlsIdentity::sources))
     }
 
+    /// Returns the current TLS configuration, if any, for a connection in another protocol.
+    #[doc(hidden)]
+    pub fn tls_config(&self) -> Option<Arc<tokio_rustls::rustls::ClientConfig>> {
+        self.tls.as_ref().map(|settings| settings.current())
+    }
+
     /// Sends the access token that is in a file.
     pub(crate) fn credential_file(mut self, path: PathBuf) -> Result<Self, AccessError> {
         let parse = |files: &[String]| AccessToken::new(&files[0]);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::Method;
-use hyper::header::{IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::{Action, Code, FailureOutcome, Mode, Name, Query, batch, read};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -113,10 +113,11 @@ enum BatchRoute {
     Write {
         epoch: Option<String>,
     },
-    /// `parameters` are those of the single lookups, without the timeout.
+    /// `parameters` and `headers` are those of the single lookups, without the timeout.
     Lookup {
         mode: Mode,
         parameters: String,
+        headers: Vec<(HeaderName, String)>,
     },
     Probe,
 }
@@ -130,9 +131,11 @@ impl QueueKey {
 
         let (_, parameters) = request::split_at_timeout(&request.path);
         let route = match batchable {
-            Batchable::Lookup(mode, _) => {
-                BatchRoute::Lookup { mode, parameters: parameters.to_owned() }
-            }
+            Batchable::Lookup(mode, _) => BatchRoute::Lookup {
+                mode,
+                parameters: parameters.to_owned(),
+                headers: request.headers.clone(),
+            },
             Batchable::Probe => BatchRoute::Probe,
 
             // A command in a batch has its condition, but would lose any other option.
@@ -174,8 +177,9 @@ impl BatchRoute {
                 let headers = Vec::from_iter(epoch.clone().map(|epoch| (EPOCH, epoch)));
                 PreparedRequest { headers, ..post("/v1/cp/batch".to_owned(), "", "commands") }
             }
-            Self::Lookup { mode, parameters } => {
-                post(format!("/v1/{mode}/lookup"), parameters, "names")
+            Self::Lookup { mode, parameters, headers } => {
+                let request = post(format!("/v1/{mode}/lookup"), parameters, "names");
+                PreparedRequest { headers: headers.clone(), ..request }
             }
             Self::Probe => PreparedRequest::probe(),
         }

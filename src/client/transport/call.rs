@@ -18,8 +18,8 @@ use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
     DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, Name, NameHistory, NameSelection, NodeId, Outcome, Permissions,
-    Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
+    LeaseTerms, MemberBody, MessageBody, Mode, Name, NameHistory, NameSelection, NodeId, Outcome,
+    Permissions, Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
     RevokedLeasesBody, SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody,
     batch, lease, message, write,
 };
@@ -178,10 +178,18 @@ impl<'a, T, E> Call<'a, T, E> {
     where
         E: 'a,
     {
+        self.amended(|request| request.path.push_str("&keep_meta=true"))
+    }
+
+    /// Changes the request of each attempt, which then shares no request with others.
+    pub(crate) fn amended(self, amend: impl Fn(&mut PreparedRequest) + Send + Sync + 'a) -> Self
+    where
+        E: 'a,
+    {
         let encode = self.request;
         let request = Box::new(move |options: &CallOptions| {
             let mut request = encode(options)?;
-            request.path.push_str("&keep_meta=true");
+            amend(&mut request);
             Ok(request)
         });
         Self { request, batchable: None, ..self }
@@ -198,6 +206,19 @@ impl<'a> Call<'a, (), ()> {
             move |response| response::parse_command(mode, action, response),
         );
         Call { batchable: Batchable::write(mode, action), ..call }
+    }
+
+    /// Executes a `CreateLease` in `cp`, which gives these terms to a new or an existing lease.
+    /// Before cluster version 4, the request is rejected as malformed or of the wrong shape.
+    pub fn create_lease_with_terms(
+        action: &'a Action,
+        terms: &'a LeaseTerms,
+    ) -> Call<'a, Reply<Outcome>, CommandError> {
+        Call::execute(Mode::Cp, action).amended(move |request| {
+            if let Action::CreateLease { lease, ttl_ms, .. } = action {
+                request.body = lease::create(lease.as_ref(), *ttl_ms, Some(terms));
+            }
+        })
     }
 
     /// Executes one command that restores an entry. In `ap`, a name then needs no reservation,

@@ -32,6 +32,11 @@ impl OwnLease {
         self.incarnation.fetch_max(provenance.incarnation.unwrap_or(0), SeqCst);
     }
 
+    /// Returns whether a server has shown that its cluster has version 4.
+    pub fn has_incarnation(&self) -> bool {
+        self.incarnation.load(SeqCst) > 0
+    }
+
     /// Returns a number that grows whenever an attempt is abandoned.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(SeqCst)
@@ -41,7 +46,7 @@ impl OwnLease {
     pub fn may_resend(&self, mode: Mode, action: &Action) -> bool {
         // `ap` repairs the effect of a late attempt instead. A late revocation needs neither,
         // because no later lease gets the same random id.
-        let is_protected = self.incarnation.load(SeqCst) > 0
+        let is_protected = self.has_incarnation()
             || mode == Mode::Ap
             || matches!(action, Action::RevokeLease { .. });
         action.retry_is_safe() || (is_protected && action.retry_is_safe_under(&self.id))

@@ -23,8 +23,10 @@ pub struct CallOptions {
     pub consistency: Option<Consistency>,
     /// Queries: a revision that the server must have applied.
     pub min_revision: Option<Revision>,
-    /// Queries for entries in `ap`: include hidden entries.
+    /// Queries, and watches in `cp`: include [hidden](quorate_api::Entry::hidden) entries.
     pub include_hidden: bool,
+    /// Queries in `cp`: whether to return metadata above 16 KiB. By default, only lookups do.
+    pub large_meta: Option<bool>,
     /// `cp`: let the server forward the request to the leader. Otherwise a follower responds with
     /// [`NotLeader`](quorate_api::FailureReason::NotLeader).
     pub forward: bool,
@@ -39,6 +41,7 @@ impl Default for CallOptions {
             consistency: None,
             min_revision: None,
             include_hidden: false,
+            large_meta: None,
             forward: true,
         }
     }

@@ -22,6 +22,8 @@ use super::options::CallOptions;
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 const WAIT: HeaderName = HeaderName::from_static(header::WAIT);
+const HIDDEN: HeaderName = HeaderName::from_static(header::HIDDEN);
+const LARGE_META: HeaderName = HeaderName::from_static(header::LARGE_META);
 /// The longest timeout that a server accepts.
 const SERVER_TIMEOUT_MS_MAX: u64 = 30_000;
 /// The longest time that is reserved for a response to travel back to the client.
@@ -112,7 +114,7 @@ fn bare_command(mode: Mode, action: &Action) -> PreparedRequest {
         }
 
         Action::CreateLease { lease, ttl_ms, .. } => {
-            let body = lease::create(lease.as_ref(), *ttl_ms);
+            let body = lease::create(lease.as_ref(), *ttl_ms, None);
             PreparedRequest::new(Method::POST, format!("/v1/{mode}/leases"), body)
         }
         Action::RevokeLease { lease, .. } => PreparedRequest::delete(lease_path(mode, lease)),
@@ -151,7 +153,16 @@ pub(super) fn query(mode: Mode, query: &Query, options: &CallOptions) -> Prepare
     }
 
     push_forward(&mut path, mode, options);
-    PreparedRequest::get(path)
+    PreparedRequest { headers: scope_headers(mode, options), ..PreparedRequest::get(path) }
+}
+
+/// Returns the headers that select what a read in `cp` returns. A server of 0.6.0 ignores them, and
+/// has nothing that they could select.
+pub(crate) fn scope_headers(mode: Mode, options: &CallOptions) -> Vec<(HeaderName, String)> {
+    let hidden = options.include_hidden.then_some(true);
+    let flags = [(HIDDEN, hidden), (LARGE_META, options.large_meta)].into_iter();
+    let flags = flags.filter(|_| mode == Mode::Cp);
+    flags.filter_map(|(name, flag)| Some((name, flag?.to_string()))).collect()
 }
 
 /// Builds the request that looks up several names.
@@ -164,7 +175,7 @@ pub(super) fn lookup(mode: Mode, names: &[Name], options: &CallOptions) -> Prepa
     if options.include_hidden && mode == Mode::Ap {
         push(&mut request.path, "&include", "hidden");
     }
-    request
+    PreparedRequest { headers: scope_headers(mode, options), ..request }
 }
 
 fn query_path(mode: Mode, query: &Query) -> String {

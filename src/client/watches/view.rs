@@ -140,7 +140,10 @@ fn difference(before: Option<Entry>, entry: Entry) -> Option<Change> {
     };
 
     let is_same_grant = before.token == entry.token;
-    if is_same_grant && before.meta == entry.meta && before.lease == entry.lease {
+    let has_same_meta = before.meta == entry.meta
+        && (!entry.meta.is_omitted() || before.revision == entry.revision);
+    let has_same_standing = (before.hidden, before.lingering) == (entry.hidden, entry.lingering);
+    if is_same_grant && has_same_meta && has_same_standing && before.lease == entry.lease {
         return None;
     }
 
@@ -164,7 +167,17 @@ mod tests {
         let since = UnixMillis(0);
         let revision = Revision::Cp(token);
         let token = Token::Cp(token);
-        Entry { holder, meta, lease, token, revision, node: 1, since, hidden: false }
+        Entry {
+            holder,
+            meta,
+            lease,
+            token,
+            revision,
+            node: 1,
+            since,
+            hidden: false,
+            lingering: false,
+        }
     }
 
     fn member(member: &str, token: u64) -> Entry {

@@ -297,6 +297,7 @@ impl Watch {
         let client = self.stream.client();
         let mut request = request::watch(client.mode(), &watch, client.options().timeout);
         request.headers.push((HeaderName::from_static(header::HEARTBEATS), true.to_string()));
+        request.headers.extend(request::scope_headers(client.mode(), client.options()));
         request
     }
 

@@ -198,6 +198,7 @@ fn build_entry(best: &CurrentGrant, newest: &CurrentGrant) -> Entry {
         node: grant.id.incarnation.node,
         since: grant.since,
         hidden: false,
+        lingering: false,
     }
 }
 

@@ -53,7 +53,7 @@ fn apply_route() -> Route {
             REGISTRY_FAILURES,
             CONDITION_REJECTIONS,
             ENTRY_REJECTIONS,
-            &[Code::MemberLeased, Code::Full],
+            &[Code::MemberLeased, Code::LeaseFull, Code::Full],
         ])
 }
 
@@ -66,8 +66,8 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
     let (actions, guards) = read_batch(&request, body)?;
     let is_guarded = guards.is_some();
-    let preconditions = Preconditions { epoch: request.read_epoch(&actions)?, guards };
-    request.check_version(&preconditions, options).await?;
+    let preconditions = Preconditions { epoch: request.read_epoch(&actions)?, guards, terms: None };
+    request.check_version(&actions, &preconditions, options).await?;
     let retry = Retry::for_actions(&actions, &preconditions);
 
     let caller = request.caller();

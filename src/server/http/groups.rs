@@ -18,8 +18,8 @@ use utoipa::openapi::schema::Array;
 
 use super::openapi::MEMBERSHIP;
 use super::params::{
-    AFTER, ENTRY_OPTIONS, GROUP, KEEP_META, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param,
-    TOKEN, WRITE_OPTIONS,
+    AFTER, ENTRY_OPTIONS, GROUP, HIDDEN, JOINS_HIDDEN, KEEP_META, Kind, LIMIT, LIST_OPTIONS,
+    MEMBER, PREFIX, Param, TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
@@ -68,6 +68,7 @@ fn list_route() -> Route {
         )
         .params(&[PREFIX, LIMIT, AFTER])
         .params(LIST_OPTIONS)
+        .params(&[HIDDEN])
         .json_response::<GroupsBody>(200, "One page.")
         .problems(&[REGISTRY_FAILURES])
 }
@@ -83,6 +84,7 @@ fn members_route() -> Route {
         .description("A group that nobody joined is empty, not missing.")
         .params(&[GROUP, LIMIT, AFTER, NODE])
         .params(ENTRY_OPTIONS)
+        .params(&[HIDDEN])
         .json_response::<MembersBody>(200, "One page.")
         .problems(&[REGISTRY_FAILURES])
 }
@@ -111,6 +113,7 @@ fn membership_route() -> Route {
             TOKEN.with_description("Fail with 412 unless this fencing token is current."),
         ])
         .params(ENTRY_OPTIONS)
+        .params(&[HIDDEN])
         .entry_response(200, MEMBERSHIP, "The membership.")
         .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
@@ -129,7 +132,7 @@ fn join_route() -> Route {
             "Joining again updates the metadata and the lease, and keeps the fencing token. A join \
              without a lease is rejected if the member has one.",
         )
-        .params(&[GROUP, MEMBER, KEEP_META])
+        .params(&[GROUP, MEMBER, KEEP_META, JOINS_HIDDEN])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .optional_body::<JoinBody>()
@@ -137,7 +140,7 @@ fn join_route() -> Route {
         .entry_response(200, MEMBERSHIP, "The member had already joined.")
         .command_problems(&[
             REGISTRY_FAILURES,
-            &[Code::MemberLeased, Code::GuardFailed, Code::Full],
+            &[Code::MemberLeased, Code::GuardFailed, Code::LeaseFull, Code::Full],
         ])
 }
 
@@ -193,6 +196,7 @@ fn http_sd_route() -> Route {
         )
         .params(&[GROUP])
         .params(ENTRY_OPTIONS)
+        .params(&[HIDDEN])
         .params(&[ALLOW_UNSURE])
         .schema::<PrometheusTargetGroup>()
         .response(200, describe_response("The members, grouped by metadata.", JSON, targets))

@@ -20,12 +20,13 @@ use axum::http::Response;
 use quorate_api::{
     Action, Code, CreateLeaseBody, EndedBody, FailureOutcome, ID_LEN_MAX, IdentError,
     KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
-    KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
-    Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
+    KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeaseTerms, LeasesBody, Mode, Outcome,
+    Query, Rejection, Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
 };
 
 use super::params::{
-    AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
+    AFTER, FORWARD, HIDDEN, Kind, LARGE_META, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT,
+    TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::request_error::RequestError;
@@ -33,7 +34,7 @@ use super::response::{Retry, json, ok_json};
 use super::route::{HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
 use crate::limits::{WindowKind, WorkClass};
 use crate::registry::KeepAlive;
-use crate::service::WriteOptions;
+use crate::service::{Preconditions, WriteOptions};
 
 const LEASE: Param = Param::path(
     "id",
@@ -98,26 +99,33 @@ fn create_route() -> Route {
         )
         .description(
             "If you choose the id, an existing lease with the same id, TTL and credential is kept \
-             alive, and the status is 200.",
+             alive, and the status is 200. It gets the `linger_ms` and `heir` of this request, if \
+             either is given.",
         )
         .params(WRITE_OPTIONS)
+        .with_epoch()
         .body::<CreateLeaseBody>()
         .json_response::<LeaseBody>(201, "A new lease.")
         .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
-        .command_problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]])
+        .command_problems(&[REGISTRY_FAILURES, &[Code::LeaseTaken, Code::LeaseFull, Code::Full]])
 }
 
 async fn create(request: HttpRequest) -> HandlerResult {
     let (options, _, body) = request.read_command().await?;
-    let CreateLeaseBody { ttl_ms, lease } = parse_json(&body)?;
+    let CreateLeaseBody { ttl_ms, lease, linger_ms, heir } = parse_json(&body)?;
     check_ttl(ttl_ms)?;
     let lease = lease.map(|id| id.parse()).transpose()?;
 
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
-    let retry = Retry::for_actions(slice::from_ref(&action), &Default::default());
+    let actions = slice::from_ref(&action);
+    let terms = read_terms(request.mode, linger_ms, heir)?;
+    let preconditions = Preconditions { epoch: request.read_epoch(actions)?, guards: None, terms };
+    request.check_version(actions, &preconditions, options).await?;
+
+    let retry = Retry::for_actions(actions, &preconditions);
     match request
         .service()
-        .execute(request.caller(), request.mode, action, Default::default(), options)
+        .execute(request.caller(), request.mode, action, preconditions, options)
         .await?
     {
         // The lease already exists. The response has to state its remaining time, which only a
@@ -131,6 +139,32 @@ async fn create(request: HttpRequest) -> HandlerResult {
         }
         result => Ok(request.command_response(result, retry)),
     }
+}
+
+/// Validates the terms of a new lease, if it has any.
+fn read_terms(
+    mode: Mode,
+    linger_ms: Option<u64>,
+    heir: Option<String>,
+) -> Result<Option<LeaseTerms>, RequestError> {
+    if linger_ms.is_none() && heir.is_none() {
+        return Ok(None);
+    }
+    if mode == Mode::Ap {
+        return Err(RequestError::malformed(
+            "linger_ms and heir are only valid in cp, because ap servers do not agree on when a \
+             lease ends",
+        ));
+    }
+
+    let heir = heir.map(|heir| heir.parse()).transpose()?;
+    let terms = LeaseTerms { linger_ms: linger_ms.unwrap_or(0), heir };
+    if !terms.is_valid() {
+        return Err(RequestError::malformed(format!(
+            "linger_ms must be at most {TTL_MS_MAX}, and heir at most {ID_LEN_MAX} bytes long"
+        )));
+    }
+    Ok(Some(terms))
 }
 
 /// Rejects a TTL that is out of range.
@@ -150,7 +184,7 @@ fn status_route() -> Route {
             "lease_status",
             "Returns a live lease, with a page of its names and members.",
         )
-        .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
+        .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD, HIDDEN, LARGE_META])
         .json_response::<LeaseStatusBody>(200, "The lease.")
         .problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS])
 }

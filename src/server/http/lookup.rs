@@ -13,7 +13,7 @@ use quorate_api::{
 };
 
 use super::bulk::SHORT_LIST_LEN;
-use super::params::ENTRY_OPTIONS;
+use super::params::{ENTRY_OPTIONS, LARGE_META};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::json;
@@ -28,6 +28,7 @@ pub fn routes() -> Vec<Route> {
              400. The request changes nothing, and is always safe to repeat.",
         )
         .params(ENTRY_OPTIONS)
+        .params(&[LARGE_META])
         .body::<LookupBody>()
         .json_response::<LookupResultsBody>(200, "One result for each name, in order.")
         .problems(&[REGISTRY_FAILURES]);

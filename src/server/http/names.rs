@@ -19,13 +19,13 @@
 
 use quorate_api::{
     Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, HistoryBody, IfMatch,
-    InvalidCondition, Mode, Name, NameSelection, NamesBody, Query, RegisterBody,
+    InvalidCondition, META_LEN_MAX, Mode, Name, NameSelection, NamesBody, Query, RegisterBody,
 };
 
 use super::openapi::NAME_ENTRY;
 use super::params::{
-    self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params,
-    RESERVE, TOKEN, WRITE_OPTIONS,
+    self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LARGE_META, LIMIT, LIST_OPTIONS, NAME, PREFIX,
+    Param, Params, RESERVE, TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
@@ -73,6 +73,7 @@ fn list_route() -> Route {
         .named("names", "list_names", "Lists names in byte order, a page at a time.")
         .params(&[PREFIX, LIMIT, AFTER])
         .params(ENTRY_OPTIONS)
+        .params(&[LARGE_META])
         .json_response::<NamesBody>(200, "One page.")
         .problems(&[REGISTRY_FAILURES])
 }
@@ -87,6 +88,7 @@ fn whereis_route() -> Route {
         .named("names", "whereis", "Returns the owner of a name.")
         .params(&[NAME, TOKEN])
         .params(ENTRY_OPTIONS)
+        .params(&[LARGE_META])
         .entry_response(200, NAME_ENTRY, "The name and its owner.")
         .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
@@ -113,7 +115,11 @@ fn register_route() -> Route {
         .body::<RegisterBody>()
         .entry_response(201, NAME_ENTRY, "A new registration.")
         .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
-        .command_problems(&[REGISTRY_FAILURES, CONDITION_REJECTIONS, &[Code::Queued, Code::Full]])
+        .command_problems(&[
+            REGISTRY_FAILURES,
+            CONDITION_REJECTIONS,
+            &[Code::Queued, Code::LeaseFull, Code::Full],
+        ])
 }
 
 async fn register(request: HttpRequest) -> HandlerResult {
@@ -121,10 +127,14 @@ async fn register(request: HttpRequest) -> HandlerResult {
     let name = request.path_param(&NAME)?;
     let condition = read_condition(&request, &mut params)?;
 
+    // Parsing large metadata is expensive, so it queues as bulk work first (protocol M6).
+    if body.len() > 2 * META_LEN_MAX {
+        Box::pin(request.begin_bulk_command(options.deadline)).await?;
+    }
     let registration = parse_json::<RegisterBody>(&body)?;
     let ttl_ms = registration.ttl_ms;
     let guards = request.read_guards(registration.guards.as_deref())?;
-    let action = registration.action(name, condition)?;
+    let action = registration.action(request.mode, name, condition)?;
     match request.read_wait()? {
         Some(_) if guards.is_some() => Err(RequestError::malformed(
             "guards are checked once, and a waiter gets its name later: leave out either guards or \

@@ -149,6 +149,22 @@ pub const KEEP_META: Param = Param::query(
     "`cp`: if this owner or member already has the entry, keep its metadata, and ignore `meta`.",
 );
 
+pub const JOINS_HIDDEN: Param = Param::query(
+    "hidden",
+    Kind::Flag,
+    "`cp`: join as a hidden member, which only reads with `Quorate-Hidden` return.",
+);
+
+pub const HIDDEN: Param = Param::header(
+    quorate_api::header::HIDDEN,
+    "`cp`: with true, also return hidden members, and the status of a lease that lingers.",
+);
+
+pub const LARGE_META: Param = Param::header(
+    quorate_api::header::LARGE_META,
+    "`cp`: true or false: whether to return metadata above 16 KiB. By default, only a lookup does.",
+);
+
 const CONSISTENCY: Param = Param::query(
     "consistency",
     Kind::OneOf(&["linearizable", "stale", "local", "quorum"]),
@@ -183,7 +199,7 @@ pub const EPOCH: Param = Param::header(
 pub const ENTRY_OPTIONS: &[Param] =
     &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];
 
-/// The options of a query for groups or leases, which are never hidden.
+/// The options of a query for groups or leases.
 pub const LIST_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, FORWARD];
 
 /// The query parameters of a request that its handler has not read yet.
@@ -341,7 +357,7 @@ impl<'q> Params<'q> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(default, Duration::from_millis))
     }
 
-    /// Reads the [`WRITE_OPTIONS`], and [`RESERVE`] and [`KEEP_META`] if the route has them.
+    /// Reads the [`WRITE_OPTIONS`], and any further options of a write that the route has.
     pub fn write_options(&mut self) -> Result<WriteOptions, RequestError> {
         let acks = self.number(&ACKS)?;
         if acks.is_some() && self.mode == Mode::Cp {
@@ -364,7 +380,15 @@ impl<'q> Params<'q> {
             ));
         }
 
+        let hides_members = self.flag(&JOINS_HIDDEN)?;
+        if hides_members && self.mode == Mode::Ap {
+            return Err(RequestError::malformed(
+                "hidden= is only valid in cp: leave the group instead",
+            ));
+        }
+
         Ok(WriteOptions {
+            hides_members,
             keeps_metadata: keeps_metadata.unwrap_or(false),
             waits: false,
             deadline: self.deadline()?,
@@ -382,6 +406,7 @@ impl<'q> Params<'q> {
             forward: self.may_forward()?,
             min_revision: self.position(&MIN_REVISION)?,
             include_hidden: self.include_hidden()?,
+            large_meta: None,
         })
     }
 
@@ -391,9 +416,9 @@ impl<'q> Params<'q> {
             (_, None) => Ok(false),
             (Mode::Ap, Some("hidden")) => Ok(true),
             (Mode::Ap, Some(_)) => Err(RequestError::malformed("include= can only be hidden")),
-            (Mode::Cp, Some(_)) => {
-                Err(RequestError::malformed("include= is only valid in ap: cp hides nothing"))
-            }
+            (Mode::Cp, Some(_)) => Err(RequestError::malformed(
+                "include= is only valid in ap: in cp, send Quorate-Hidden: true",
+            )),
         }
     }
 

@@ -17,11 +17,11 @@ use std::slice;
 
 use axum::body::Bytes;
 use quorate_api::path::unquote;
-use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Mode, Query, Revision};
+use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Meta, Mode, Query, Revision};
 
 use super::bulk::page_if_long;
 use super::leases::check_ttl;
-use super::params::{self, EPOCH, GROUP, MIN_REVISION, NAME, Param, Params};
+use super::params::{self, EPOCH, GROUP, HIDDEN, LARGE_META, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::response::Retry;
@@ -113,8 +113,8 @@ impl HttpRequest {
         options: WriteOptions,
     ) -> HandlerResult {
         let epoch = self.read_epoch(slice::from_ref(&action))?;
-        let preconditions = Preconditions { epoch, guards };
-        self.check_version(&preconditions, options).await?;
+        let preconditions = Preconditions { epoch, guards, terms: None };
+        self.check_version(slice::from_ref(&action), &preconditions, options).await?;
 
         let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
         let result = self
@@ -137,13 +137,17 @@ impl HttpRequest {
     /// too (protocol V2), but with an error that asks for a retry.
     pub async fn check_version(
         &self,
+        actions: &[Action],
         preconditions: &Preconditions,
         options: WriteOptions,
     ) -> Result<(), RequestError> {
         let feature = match preconditions {
             Preconditions { guards: Some(_), .. } => "a guard",
             Preconditions { epoch: Some(_), .. } => "Quorate-Epoch",
+            Preconditions { terms: Some(_), .. } => "a lease with linger_ms or an heir",
             _ if options.keeps_metadata => "keep_meta=",
+            _ if options.hides_members => "hidden=",
+            _ if actions.iter().filter_map(Action::meta).any(Meta::is_large) => "meta above 16 KiB",
             _ => return Ok(()),
         };
         if self.service().lacks_version_4(self.caller(), options.deadline).await? {
@@ -197,8 +201,8 @@ impl HttpRequest {
             ));
         }
         check_ttl(ttl_ms)?;
-        let preconditions = Preconditions { epoch: None, guards };
-        self.check_version(&preconditions, options).await?;
+        let preconditions = Preconditions { guards, ..Preconditions::default() };
+        self.check_version(slice::from_ref(&action), &preconditions, options).await?;
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result = Box::pin(self.service().acquire(
@@ -218,7 +222,11 @@ impl HttpRequest {
     /// handler.
     pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), RequestError> {
         let mut params = self.params()?;
-        let options = params.query_options()?;
+        let mut options = params.query_options()?;
+        if self.mode == Mode::Cp {
+            options.include_hidden = self.header_flag(&HIDDEN)? == Some(true);
+            options.large_meta = self.header_flag(&LARGE_META)?;
+        }
 
         if let Some(position) = &options.min_revision {
             self.check_revision(&MIN_REVISION, &position.revision)?;

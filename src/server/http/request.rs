@@ -288,6 +288,12 @@ impl HttpRequest {
         }
     }
 
+    /// Returns a header that is `true` or `false`.
+    pub fn header_flag(&self, param: &Param) -> Result<Option<bool>, RequestError> {
+        let invalid = |_| RequestError::malformed(format!("{} must be true or false", param.name));
+        self.header(param)?.map(str::parse).transpose().map_err(invalid)
+    }
+
     /// Reads the whole body. Its bytes count against the permit as they arrive, until the request
     /// ends.
     pub async fn read_body(&self, deadline: Instant) -> Result<Bytes, RequestError> {

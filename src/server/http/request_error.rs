@@ -88,7 +88,7 @@ impl From<InvalidCommand> for RequestError {
     fn from(error: InvalidCommand) -> Self {
         match error {
             InvalidCommand::Meta(IdentError::TooLong { .. }) => {
-                Self::too_large("meta must be at most 16 KiB")
+                Self::too_large("meta must be at most 16 KiB, or 700 KiB for a name in cp")
             }
             InvalidCommand::Meta(_) | InvalidCommand::Json(_) => {
                 Self::wrong_shape(error.to_string())

@@ -52,7 +52,7 @@ pub(super) enum Retry {
 impl Retry {
     /// Returns the safety of repeating commands, with a higher epoch if they have one.
     pub fn for_actions(actions: &[Action], preconditions: &Preconditions) -> Self {
-        let Preconditions { epoch, guards } = preconditions;
+        let Preconditions { epoch, guards, .. } = preconditions;
 
         // The first attempt may have changed a guarded name, and the retry would then be rejected.
         if guards.is_some() {
@@ -103,9 +103,14 @@ impl HttpRequest {
     /// Returns the response to a single command, such as a registration.
     pub fn command_response(
         &self,
-        result: Result<Reply<Outcome>, CommandFailure>,
+        mut result: Result<Reply<Outcome>, CommandFailure>,
         retry: Retry,
     ) -> Response<Body> {
+        // Some outcomes come from a read, and have not lost their large metadata in the table.
+        if let Some(entry) = result.as_mut().ok().and_then(|reply| reply.value.entry_mut()) {
+            entry.meta.omit_if_large();
+        }
+
         self.command_response_with(result, retry, |outcome, _| {
             let status = outcome_status(outcome);
             match outcome {

@@ -29,7 +29,7 @@ use quorate_api::{
 
 use super::heartbeats::with_heartbeats;
 use super::openapi::WatchEventSchema;
-use super::params::{Kind, Param, Params, TIMEOUT};
+use super::params::{HIDDEN, Kind, Param, Params, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
@@ -116,6 +116,7 @@ fn watch_route() -> Route {
             GROUP_PREFIXES,
             LAST_EVENT_ID,
             HEARTBEATS,
+            HIDDEN,
         ])
         .event_response::<WatchEventSchema>(
             "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
@@ -134,14 +135,17 @@ async fn watch(request: HttpRequest) -> HandlerResult {
         request.check_revision(&AFTER, &position.revision)?;
     }
 
+    let wants_hidden = request.header_flag(&HIDDEN)? == Some(true);
+
     let permit = request.context().streams.acquire(StreamKind::Watch, request.caller())?;
     let wants_state = watch_request.initial;
     let result =
         request.service().watch(request.caller(), request.mode, watch_request, deadline).await?;
-    let messages = match result {
+    let mut messages = match result {
         Ok(messages) => messages,
         Err(failure) => return Ok(request.watch_failure_response(&failure)),
     };
+    messages.omits_hidden &= !wants_hidden;
 
     // Encoding a state is expensive, so each of its pages queues for a turn.
     let state_jobs = if wants_state { request.turns().map(StateJobs::new) } else { None };

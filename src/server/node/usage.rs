@@ -56,7 +56,11 @@ pub async fn registry_usage(
         Mode::Cp => (cp, Consistency::Stale),
         Mode::Ap => (&*ap.registry, Consistency::Local),
     };
-    let options = QueryOptions::new(deadline, consistency);
+    let options = QueryOptions {
+        include_hidden: mode == Mode::Cp,
+        large_meta: Some(true),
+        ..QueryOptions::new(deadline, consistency)
+    };
     let scan = PrefixScan { registry, options, prefixes: BTreeMap::new() };
 
     // *Garbage* is data that awaits collection, such as expired leases. It does not count against

@@ -5,7 +5,9 @@
 //! those out of the log until every member knows the rule (protocol V2). The encodings are in
 //! [`formats`](super::formats).
 
-use quorate_api::{Command, CredentialName, Guard, LeaseEpoch, Outcome, UnixMillis};
+use quorate_api::{
+    Command, CredentialName, Guard, LeaseEpoch, LeaseTerms, Meta, Outcome, UnixMillis,
+};
 
 use super::formats::{v3, v4};
 use crate::credentials::CredentialEdit;
@@ -54,6 +56,10 @@ pub struct Write {
     pub keeps_metadata: bool,
     /// True if a registration under a lease joins the queue of a name that is taken (protocol C21).
     pub waits: bool,
+    /// True if members join as hidden (protocol C24).
+    pub hides_members: bool,
+    /// The terms that a `CreateLease` gives its lease, even an existing one (protocol C24).
+    pub terms: Option<LeaseTerms>,
     /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
     pub defers_release: bool,
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
@@ -103,6 +109,9 @@ impl LogCommand {
     pub fn min_version(&self) -> u16 {
         match self.writes() {
             _ if matches!(self, Self::Credentials(_)) => v4::VERSION,
+            _ if self.commands().any(|it| it.action.meta().is_some_and(Meta::is_large)) => {
+                v4::VERSION
+            }
             []
             | [
                 Write {
@@ -112,6 +121,8 @@ impl LogCommand {
                     first_revision: None,
                     keeps_metadata: false,
                     waits: false,
+                    hides_members: false,
+                    terms: None,
                     ..
                 },
             ] => v3::VERSION,

@@ -92,6 +92,12 @@ impl Proposal {
         if write.commands.iter().any(exceeds_max_ttl) {
             return Err("the lease would exceed the maximum TTL".to_owned());
         }
+        if write.terms.as_ref().is_some_and(|terms| !terms.is_valid()) {
+            return Err("the lease's terms exceed their limits".to_owned());
+        }
+        if write.commands.iter().any(is_large_join) {
+            return Err("a member has large metadata".to_owned());
+        }
         if write.epoch.as_ref().is_some_and(|epoch| epoch.epoch > EPOCH_MAX) {
             return Err("the epoch is too high".to_owned());
         }
@@ -160,6 +166,10 @@ impl Proposal {
 
 fn exceeds_max_ttl(command: &Command) -> bool {
     matches!(command.action, Action::CreateLease { ttl_ms, .. } if ttl_ms > TTL_MS_MAX)
+}
+
+fn is_large_join(command: &Command) -> bool {
+    matches!(&command.action, Action::Join { meta, .. } if meta.is_large())
 }
 
 impl fmt::Debug for Proposal {

@@ -41,6 +41,7 @@ use super::requests::router::Router;
 use super::requests::waits;
 use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
+use super::table::QueryScope;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
@@ -185,7 +186,7 @@ impl Registry for RaftRegistry {
         let provenance = self.prepare_read(options).await?;
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
-        let mut value = state.table.query(&query);
+        let mut value = state.table.query_in(&query, scope_of(options));
         if let (QueryResult::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
             status.expires_in_ms = left_ms;
         }
@@ -199,7 +200,7 @@ impl Registry for RaftRegistry {
     ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         let provenance = self.prepare_read(options).await?;
         let state = self.view.now();
-        let value = look_up_each(names, |query| state.table.query(query));
+        let value = look_up_each(names, |query| state.table.query_in(query, scope_of(options)));
         Ok(Reply { value, revision: Revision::Cp(state.table.revision()), provenance })
     }
 
@@ -324,6 +325,8 @@ impl RaftRegistry {
             defers_release,
             keeps_metadata: options.keeps_metadata,
             waits: options.waits && has_version_4,
+            hides_members: options.hides_members,
+            terms: options.terms.clone(),
             ..write
         }
     }
@@ -556,6 +559,10 @@ impl RaftRegistry {
         resources.push(("requests and permits of the forwarder", self.router.queued()));
         resources
     }
+}
+
+fn scope_of(options: &QueryOptions) -> QueryScope {
+    QueryScope { hidden: options.include_hidden, large_meta: options.large_meta }
 }
 
 fn may_end_name(command: &Command) -> bool {

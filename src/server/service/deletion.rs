@@ -47,6 +47,7 @@ impl Service {
 
         let read = QueryOptions {
             forward: options.forward,
+            include_hidden: mode == Mode::Cp,
             ..QueryOptions::new(options.deadline, Consistency::default_of(mode))
         };
         let listing = async {

@@ -14,9 +14,9 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name,
-    NameHistory, Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply, Revision,
-    WatchRequest,
+    Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, LeaseTerms, Mode,
+    Name, NameHistory, Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply,
+    Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -52,6 +52,8 @@ pub struct WriteOptions {
     pub keeps_metadata: bool,
     /// `cp`: whether a registration joins the queue of a name that is taken.
     pub waits: bool,
+    /// `cp`: whether a member joins as hidden.
+    pub hides_members: bool,
 }
 
 /// The conditions of a whole write in `cp`, beside those of its commands.
@@ -61,6 +63,8 @@ pub struct Preconditions {
     pub epoch: Option<LeaseEpoch>,
     /// The guards without which nothing is applied (protocol C22).
     pub guards: Option<Vec<Guard>>,
+    /// The terms on which a lease is created (protocol C24).
+    pub terms: Option<LeaseTerms>,
 }
 
 impl Preconditions {
@@ -77,11 +81,11 @@ impl WriteOptions {
         caller: &Principal,
         preconditions: Preconditions,
     ) -> Result<CommandOptions, Forbidden> {
-        let Self { deadline, forward, acks, reserves, keeps_metadata, waits } = self;
+        let Self { deadline, forward, acks, reserves, keeps_metadata, waits, hides_members } = self;
         let by = caller.lease_scope()?;
         preconditions.check_permissions(caller)?;
 
-        let Preconditions { epoch, guards } = preconditions;
+        let Preconditions { epoch, guards, terms } = preconditions;
         Ok(CommandOptions {
             deadline,
             forward,
@@ -93,6 +97,8 @@ impl WriteOptions {
             guards,
             keeps_metadata,
             waits,
+            hides_members,
+            terms,
         })
     }
 }
@@ -309,7 +315,7 @@ impl Service {
         let on_timeout = WatchFailure::Failed(FailureReason::Timeout);
         let opened =
             by_deadline(deadline, on_timeout, self.registry(mode).watch(watch, deadline)).await;
-        Ok(opened.map(|messages| VisibleWatch::new(messages, caller.clone())))
+        Ok(opened.map(|messages| VisibleWatch::new(messages, caller.clone(), mode)))
     }
 
     /// Sends a message. Returns the number of inboxes that received it, or `None` if the name has

@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_api::{
-    ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, QueryResult, Rejection, Reply,
-    Subject, WatchEvent, WatchMessage,
+    Change, ChangeSet, Entry, Mode, PAGE_BYTES_MAX, Page, Position, Query, QueryResult, Rejection,
+    Reply, Subject, WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
@@ -33,13 +33,15 @@ use crate::registry::{
 pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
+    /// True if the client does not get the hidden members of `cp` (protocol C24).
+    pub omits_hidden: bool,
     /// The position of the previous message, if that message was filtered out entirely.
     skipped_position: Option<Position>,
 }
 
 impl VisibleWatch {
-    pub(super) fn new(messages: Box<dyn WatchStream>, caller: Principal) -> Self {
-        Self { messages, caller, skipped_position: None }
+    pub(super) fn new(messages: Box<dyn WatchStream>, caller: Principal, mode: Mode) -> Self {
+        Self { messages, caller, omits_hidden: mode == Mode::Cp, skipped_position: None }
     }
 
     pub fn lag(&self) -> WatchLag {
@@ -59,6 +61,7 @@ impl VisibleWatch {
             // If nothing has to be removed, keep the encoding that all watchers share.
             if let WatchItem::Shared(shared) = &item
                 && is_all_visible(&shared.message.event, &self.caller)
+                && !(self.omits_hidden && has_hidden_change(&shared.message.event))
             {
                 return Some(item);
             }
@@ -71,7 +74,9 @@ impl VisibleWatch {
             }
 
             let is_state = matches!(message.event, WatchEvent::State(_));
-            if let Some(event) = visible_event(message.event, &self.caller) {
+            let event =
+                if self.omits_hidden { shown_part(message.event) } else { Some(message.event) };
+            if let Some(event) = event.and_then(|event| visible_event(event, &self.caller)) {
                 return Some(WatchItem::Own(WatchMessage { event, position: message.position }));
             }
             self.skipped_position = message.position;
@@ -130,6 +135,29 @@ fn filter_lease_status(result: &mut QueryResult, caller: &Principal) {
         | QueryResult::Leases { .. }
         | QueryResult::Rejected(_) => {}
     }
+}
+
+fn is_hidden(change: &Change) -> bool {
+    change.entry().is_some_and(|entry| entry.hidden)
+}
+
+fn has_hidden_change(event: &WatchEvent) -> bool {
+    matches!(event, WatchEvent::Change(set) if set.changes.iter().any(is_hidden))
+}
+
+/// Returns an event without its hidden entries, unless it is a change of nothing else.
+fn shown_part(mut event: WatchEvent) -> Option<WatchEvent> {
+    match &mut event {
+        WatchEvent::State(entries) => entries.retain(|entry| !entry.hidden),
+        WatchEvent::Change(set) if set.changes.iter().any(is_hidden) => {
+            Arc::make_mut(set).changes.retain(|change| !is_hidden(change));
+            if set.changes.is_empty() {
+                return None;
+            }
+        }
+        _ => {}
+    }
+    Some(event)
 }
 
 /// Returns whether an event is a change set of which the client may see everything.

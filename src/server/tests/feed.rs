@@ -22,6 +22,7 @@ fn about(holder: Holder, meta: Meta) -> ChangeSet {
         node: 1,
         since: UnixMillis(0),
         hidden: false,
+        lingering: false,
     };
     ChangeSet { revision: Revision::Cp(1), changes: vec![Change::Joined { entry }] }
 }

@@ -156,7 +156,6 @@ fn exit_codes_say_why_a_message_was_not_sent() {
         (&["inbox", "a", "--count", "0"], "--count"),
         (&["cluster", "remove", "0"], "or a node id of 1 or more"),
         (&["cluster", "promote", "x y"], "expected a node name"),
-        (&["names", "--mode", "cp", "--hidden"], "--hidden is only for ap"),
     ] {
         expect(nowhere, args, 64, text);
     }

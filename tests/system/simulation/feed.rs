@@ -19,6 +19,7 @@ fn publish(feed: &Feed<ChangeSet>, name: &str) {
         node: 1,
         since: UnixMillis(0),
         hidden: false,
+        lingering: false,
     };
     let changes = vec![Change::Registered { entry, previous: None }];
     feed.append([ChangeSet { revision: Revision::Cp(1), changes }]);

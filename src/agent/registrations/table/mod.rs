@@ -2,8 +2,8 @@
 //! table does no I/O.
 //!
 //! Each *row* is a service with its checks, or one check of the whole machine (in Consul's terms,
-//! of the *node*). A service is *published* as a member of its group while none of its own checks
-//! and none of the machine's checks is critical.
+//! of the *node*). A service is *published* as a member of its group. While one of its own checks or
+//! of the machine's checks is critical, that member is hidden in `cp`, and absent in `ap`.
 //!
 //! Only a server can tell whether an access token may register a service, so a row is in one of
 //! three states:
@@ -30,8 +30,11 @@ use quorate_client::AccessToken;
 
 use super::check::{DefinitionSource, LocalCheck};
 use super::permissions::{RegistrationError, Requester};
-use super::registration::{LocalRegistration, MemberKey, group_by_member, member_meta, summaries};
-use crate::catalog::{CheckSummary, Host, Instance};
+use super::registration::{
+    LocalRegistration, MemberKey, group_by_member, group_with_checks, member_meta,
+    mixed_member_meta, summaries,
+};
+use crate::catalog::{CheckSummary, Host, Instance, Standing};
 use crate::config::Config;
 
 /// The members that should be in the registry.
@@ -43,6 +46,18 @@ pub(super) struct WantedMember {
     /// The access token whose lease should hold the member.
     pub token: AccessToken,
     pub meta: Meta,
+    pub standing: Standing,
+}
+
+impl WantedMember {
+    pub fn is_hidden(&self) -> bool {
+        self.standing == Standing::Hidden
+    }
+
+    /// Returns the member as the catalog should have it.
+    pub fn listing(&self) -> (Meta, Standing) {
+        (self.meta.clone(), self.standing)
+    }
 }
 
 /// The id of a service or of a check. The two are separate namespaces.
@@ -81,6 +96,8 @@ pub(crate) struct RegistrationTable {
     applied_address: Option<Host>,
     /// The members that the current change affects. None if nothing has changed.
     touched: Option<BTreeSet<MemberKey>>,
+    /// True if critical services are published too.
+    pub(super) publishes_critical: bool,
 }
 
 /// Queries.
@@ -93,7 +110,8 @@ impl RegistrationTable {
         }
 
         // The machine may have another address than before the restart.
-        let mut table = Self { config, rows, applied_address: None, touched: None };
+        let mut table =
+            Self { config, rows, applied_address: None, touched: None, publishes_critical: false };
         table.apply_address();
         table.touched = None;
         table
@@ -120,7 +138,7 @@ impl RegistrationTable {
         self.rows.iter().filter(|row| !row.is_provisional)
     }
 
-    /// Returns the rows that are probed, and published while they are healthy.
+    /// Returns the rows that are probed and published.
     pub(super) fn active(&self) -> impl Iterator<Item = &LocalRegistration> {
         self.rows.iter().filter(|row| row.is_active())
     }
@@ -129,32 +147,50 @@ impl RegistrationTable {
         self.rows.iter().filter(|row| row.is_provisional)
     }
 
-    /// Returns the selected members that should be in the registry. Of several healthy services
-    /// with the same name, address and port, the newest one provides the access token.
+    /// Returns the selected members that should be in the registry. Of several services with the
+    /// same name, address and port, the newest healthy one provides the access token, if any.
     pub(super) fn wanted(&self, is_selected: impl Fn(&MemberKey) -> bool) -> WantedMembers {
-        // A critical check of the machine withdraws all its services.
+        // A critical check of the machine applies to all its services.
         let machine_rows = self.machine_rows();
-        let mut wanted = WantedMembers::new();
-        if machine_rows.iter().any(|row| row.is_critical()) {
-            return wanted;
+        let is_machine_critical = machine_rows.iter().any(|row| row.is_critical());
+        let is_critical = |row: &&LocalRegistration| is_machine_critical || row.is_critical();
+
+        let healthy = self.active().filter(|row| !is_critical(row));
+        let failing = || self.active().filter(is_critical).filter(|_| self.publishes_critical);
+        let all_checks = |row: &LocalRegistration| summaries(row, &machine_rows, |_| true);
+        let mut critical = group_with_checks(&self.config, failing(), &is_selected, all_checks);
+
+        // Only the healthy form of a member is certain to fit into the registry.
+        let mut members = Vec::new();
+        for (key, member) in group_by_member(&self.config, healthy, &machine_rows, &is_selected) {
+            let mixed = critical
+                .remove(&key)
+                .and_then(|it| mixed_member_meta(member.instances.clone(), it.instances).ok());
+            let meta = mixed.map_or_else(|| member_meta(member.instances), Ok);
+            members.push((key, member.token, meta, Standing::Shown));
+        }
+        for (key, member) in critical {
+            let meta = member_meta(member.instances).or_else(|_| {
+                let short =
+                    group_by_member(&self.config, failing(), &machine_rows, |it| *it == key);
+                member_meta(short.into_values().flat_map(|member| member.instances).collect())
+            });
+            members.push((key, member.token, meta, Standing::Hidden));
         }
 
-        let healthy = self.active().filter(|row| !row.is_critical());
-        for (key, member) in group_by_member(&self.config, healthy, &machine_rows, is_selected) {
-            match member_meta(member.instances) {
-                Ok(meta) => {
-                    wanted.insert(key, WantedMember { token: member.token, meta });
-                }
+        let mut wanted = WantedMembers::new();
+        for (key, token, meta, standing) in members {
+            match meta {
+                Ok(meta) => drop(wanted.insert(key, WantedMember { token, meta, standing })),
                 Err(error) => {
-                    let (group, _) = key;
-                    tracing::warn!("not listed: {}", RegistrationError::TooLarge(group, error));
+                    tracing::warn!("not listed: {}", RegistrationError::TooLarge(key.0, error));
                 }
             }
         }
         wanted
     }
 
-    /// Returns the instances that a critical check keeps out of the catalog.
+    /// Returns the instances that have a critical check.
     pub fn critical_instances(&self) -> Vec<Instance> {
         let machine_rows = self.machine_rows();
         let is_machine_critical = machine_rows.iter().any(|row| row.is_critical());

@@ -92,6 +92,7 @@ fn entry(mode: Mode, kind: EntryKind) -> impl Strategy<Value = Entry> {
         node,
         since: UnixMillis(since),
         hidden,
+        lingering: false,
     })
 }
 

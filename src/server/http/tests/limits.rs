@@ -41,6 +41,7 @@ fn entry(at: usize) -> Entry {
         node: 1,
         since: UnixMillis(0),
         hidden: false,
+        lingering: false,
     }
 }
 

@@ -31,6 +31,7 @@ fn entry(name: &str, revision: u64) -> Entry {
         node: 1,
         since: UnixMillis(1_600_000_000_000),
         hidden: false,
+        lingering: false,
     }
 }
 

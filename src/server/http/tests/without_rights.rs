@@ -158,6 +158,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
 
     let deadline = Instant::now() + Duration::from_secs(5);
     let write = WriteOptions {
+        hides_members: false,
         deadline,
         forward: true,
         acks: 1,

@@ -30,6 +30,7 @@ use crate::raft::log_command::{EXPIRE_RELEASES_MAX, LogCommand};
 use crate::raft::requests::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::log::store::LogStore;
+use crate::raft::table::is_linger_timer;
 use crate::registry::CommandFailure;
 
 /// The task that expires leases whose TTL has elapsed.
@@ -208,7 +209,8 @@ impl LeaseExpiry {
         match propose_internal(&self.raft, term, &log_command).await {
             // The state machine has already removed the timers of these leases.
             Ok(()) => {
-                self.expired.inc_by(leases.len() as u64);
+                let expired = leases.iter().filter(|number| !is_linger_timer(**number));
+                self.expired.inc_by(expired.count() as u64);
             }
 
             // The entry was not appended, so the leases may be renewed until the retry.

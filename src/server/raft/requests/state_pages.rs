@@ -19,8 +19,10 @@ use std::collections::VecDeque;
 
 use quorate_api::{Entry, Filter, Group, Holder, Name, Page, Query, QueryResult};
 
-use crate::raft::table::Table;
+use crate::raft::table::{QueryScope, Table};
 
+/// A state has the hidden members, as the changes do. The service removes them for most watchers.
+const SCOPE: QueryScope = QueryScope { hidden: true, large_meta: Some(false) };
 /// Maximum number of entries on one page.
 const PAGE_LEN_MAX: usize = 100;
 /// Maximum bytes of metadata on one page, not counting the last entry.
@@ -90,7 +92,8 @@ impl StatePages {
     fn run_scan(&mut self, scan: Scan, builder: &mut PageBuilder) {
         match scan {
             Scan::Name(name) => {
-                if let Some(entry) = self.table.name(&name) {
+                let query = Query::Whereis { name, token: None };
+                if let QueryResult::Entry(entry) = self.table.query_in(&query, SCOPE) {
                     builder.add(entry);
                 }
             }
@@ -126,7 +129,7 @@ impl StatePages {
     fn expand_groups(&mut self, mut range: Page) {
         range.limit = GROUPS_LEN_MAX;
         let query = Query::Groups { page: range.clone() };
-        let QueryResult::Groups { groups, next } = self.table.query(&query) else {
+        let QueryResult::Groups { groups, next } = self.table.query_in(&query, SCOPE) else {
             unreachable!("groups are asked for");
         };
 
@@ -142,7 +145,7 @@ impl StatePages {
 
     /// Runs a query for names or members. Returns the entries, and the cursor if more follow.
     fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
-        match self.table.query(query) {
+        match self.table.query_in(query, SCOPE) {
             QueryResult::Entries { entries, next } => (entries, next),
             _ => unreachable!("entries are asked for"),
         }

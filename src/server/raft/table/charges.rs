@@ -19,7 +19,7 @@ use quorate_api::memory::TableAccount;
 use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Name, Page};
 
 use super::packed::PackedMap;
-use super::{Table, Turn, Waiter};
+use super::{Lease, Table, Turn, Waiter};
 use crate::limits::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
 
 /// The approximate size of each kind of row, without its strings.
@@ -150,27 +150,26 @@ impl Table {
 
     /// Applies `adjust` to the bytes that are charged to an entry's lease, if it has a live one.
     fn adjust_lease_charge(&mut self, entry: &Entry, adjust: impl Fn(usize) -> usize) {
-        if let Some(lease) = &entry.lease
-            && let Ok((number, info)) = self.lease_info(lease)
+        if let Some(id) = &entry.lease
+            && let Some(lease) = self.leases.get(id)
         {
-            self.charges.adjust_entry_bytes(number, &info.credential, adjust);
+            self.charges.adjust_entry_bytes(lease.number, &lease.credential, adjust);
         }
     }
 
     /// Computes the charges from the leases and their entries. The table need not be valid.
     pub(super) fn recompute_charges(&self) -> Charges {
         let mut charges = Charges::default();
-        for info in self.lease_infos(&Page::default()) {
-            charges.add_lease(&info.lease, &info.credential);
-            let Some(number) = self.leases.number(&info.lease) else { continue };
+        for (id, Lease { number, credential, .. }) in self.leases.page(&Page::default()) {
+            charges.add_lease(&id, &credential);
 
             // In a damaged table, many leases may have the same number and the same entries.
             // Those entries are counted only for the lease that the number refers to.
-            if self.leases.id(number) == Some(info.lease) {
+            if self.leases.id(number) == Some(id) {
                 let entries =
                     self.leases.keys(number, None).filter_map(|key| self.entry_by_key(&key));
                 let bytes = entries.map(|entry| size_of_entry(&entry)).sum();
-                charges.adjust_entry_bytes(number, &info.credential, |_| bytes);
+                charges.adjust_entry_bytes(number, &credential, |_| bytes);
             }
         }
 
@@ -217,8 +216,7 @@ impl SizedTable for Table {
     }
 
     fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
-        let (_, info) = self.lease_info(lease).ok()?;
-        Some(TableAccount::Leases(info.credential))
+        Some(TableAccount::Leases(self.leases.get(lease)?.credential))
     }
 }
 

@@ -4,6 +4,9 @@
 //! appears with its first member, and disappears with its last. Unlike a name, a membership has no
 //! owner to compete for. A second join of the same member updates its metadata and lease, and keeps
 //! its fencing token.
+//!
+//! A member may be *hidden* from ordinary reads (protocol C24). For an ordinary watcher, it leaves
+//! when it becomes hidden, and joins when it is shown again.
 
 use quorate_api::{
     Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
@@ -11,20 +14,22 @@ use quorate_api::{
 
 use super::leases::Key;
 use super::packed::{PackedMap, group_prefix};
-use super::{Events, Grant, NoSuchGrant, Table};
+use super::{Events, Grant, GrantState, NoSuchGrant, Table};
 
-/// Every group with its members, including the hidden members of ending leases.
+/// Every group with its members, including those of ending leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Groups {
     pub members: PackedMap<(Group, Member), Grant>,
     /// The number of members of each group, so that a list of groups need not read the members. It
     /// is counted again when a snapshot is decoded.
     pub sizes: PackedMap<Group, u64>,
+    /// The number of hidden members among them, for each group that has any.
+    pub hidden_sizes: PackedMap<Group, u64>,
 }
 
 impl Groups {
     pub fn bytes(&self) -> usize {
-        self.members.bytes() + self.sizes.bytes()
+        self.members.bytes() + self.sizes.bytes() + self.hidden_sizes.bytes()
     }
 
     /// Returns the groups and their member counts, starting at a page's cursor.
@@ -46,28 +51,41 @@ impl Groups {
         self.members.iter().map(|((group, member), grant)| (group, member, grant))
     }
 
-    fn get(&self, group: &Group, member: &Member) -> Option<Grant> {
+    pub fn get(&self, group: &Group, member: &Member) -> Option<Grant> {
         self.members.get(&(group.clone(), member.clone()))
     }
 
     /// Adds or replaces a membership. The first member creates the group.
-    fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
+    pub fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
         let previous = self.members.insert(&(group.clone(), member.clone()), grant);
         if previous.is_none() {
-            let size = self.sizes.get(group).unwrap_or(0);
-            self.sizes.insert(group, &(size + 1));
+            count(&mut self.sizes, group, 1);
+        }
+
+        let was_hidden = previous.is_some_and(|previous| previous.state != GrantState::Shown);
+        let is_hidden = grant.state != GrantState::Shown;
+        if was_hidden != is_hidden {
+            count(&mut self.hidden_sizes, group, if is_hidden { 1 } else { -1 });
         }
     }
 
     /// Removes a membership. The group disappears with its last member.
     fn remove(&mut self, group: &Group, member: &Member) -> Option<Grant> {
         let grant = self.members.remove(&(group.clone(), member.clone()))?;
-        match self.sizes.get(group) {
-            Some(size) if size > 1 => self.sizes.insert(group, &(size - 1)),
-            Some(_) | None => self.sizes.remove(group),
-        };
+        count(&mut self.sizes, group, -1);
+        if grant.state != GrantState::Shown {
+            count(&mut self.hidden_sizes, group, -1);
+        }
         Some(grant)
     }
+}
+
+/// Changes the size of a group. A size of zero has no row.
+pub(super) fn count(sizes: &mut PackedMap<Group, u64>, group: &Group, change: i64) {
+    match sizes.get(group).unwrap_or(0).saturating_add_signed(change) {
+        0 => sizes.remove(group),
+        size => sizes.insert(group, &size),
+    };
 }
 
 impl Table {
@@ -101,19 +119,20 @@ impl Table {
         new: Grant,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(lease) = &new.lease
-            && let Some(rejection) = self.leases.rejection(lease)
-        {
+        let key = || Key::Member(group.clone(), member.clone());
+        if let Err(rejection) = self.leases.admit(new.lease.as_ref(), key) {
             return Outcome::Rejected(rejection);
         }
 
         match self.member_grant(group, member) {
-            Some(current) => self.update_member(group, member, current, new, events),
-            None => self.add_member(group, member, new, events),
+            Some(current) if current.state != GrantState::Lingering => {
+                self.update_member(group, member, current, new, events)
+            }
+            Some(_) | None => self.add_member(group, member, new, events),
         }
     }
 
-    /// Adds a member that is absent from the group, or is hidden because its lease is ending.
+    /// Adds a member that is absent from the group, or whose lease has ended.
     fn add_member(
         &mut self,
         group: &Group,
@@ -128,6 +147,8 @@ impl Table {
         // leave first, and the lease must not release the new grant later.
         let key = Key::Member(group.clone(), member.clone());
         changes.extend(self.release_if_ending(&key));
+        // If a grant is still there, it lingers.
+        changes.extend(self.end_member(group, member, EndReason::Given));
 
         self.leases.bind(&grant, key);
         self.groups.insert(group, member, &grant);
@@ -150,7 +171,7 @@ impl Table {
     ) -> Outcome {
         // A retry changes nothing, so it takes no revision and watchers see no event.
         let previous = current.entry(Holder::Member(group.clone(), member.clone()));
-        if current.lease == new.lease && current.meta == new.meta {
+        if current.lease == new.lease && current.meta == new.meta && current.state == new.state {
             return Outcome::Held { entry: previous };
         }
 
@@ -161,14 +182,23 @@ impl Table {
             new.changed
         );
         self.leases.unbind(&current, Key::Member(group.clone(), member.clone()));
-        let grant = Grant { meta: new.meta, lease: new.lease, changed: new.changed, ..current };
+        let Grant { meta, lease, changed, state, .. } = new;
+        let grant = Grant { meta, lease, changed, state, ..current };
         self.leases.bind(&grant, Key::Member(group.clone(), member.clone()));
         self.groups.insert(group, member, &grant);
 
         let entry = grant.entry(previous.holder.clone());
-        let previous = Some(Box::new(previous));
-        self.add_revision(vec![Change::Updated { entry: entry.clone(), previous }], events);
+        self.add_revision(Self::update(previous, entry.clone(), EndReason::Given), events);
         Outcome::Held { entry }
+    }
+
+    /// Returns the changes for an updated entry. `reason` is why it leaves, if it becomes hidden.
+    pub(super) fn update(previous: Entry, entry: Entry, reason: EndReason) -> Vec<Change> {
+        if previous.hidden == entry.hidden {
+            vec![Change::Updated { entry, previous: Some(Box::new(previous)) }]
+        } else {
+            vec![Change::Left { entry: previous, reason }, Change::Joined { entry }]
+        }
     }
 
     /// Deletes a membership. With a fencing token, deletes only the grant that has that token, so

@@ -174,10 +174,15 @@ impl Table {
                     Change::Registered { previous: Some(entry), .. } => {
                         (&**entry, PastReason::Replaced, None)
                     }
+                    // A grant ends for its holder when it begins to linger.
+                    Change::Updated { entry, previous: Some(previous) } if entry.lingering => {
+                        let Some(reason) = origin.reason.in_history() else { continue };
+                        (&**previous, reason, None)
+                    }
                     _ => continue,
                 };
-                let (Holder::Owner(name, owner), Token::Cp(token), Some(_)) =
-                    (&entry.holder, entry.token, &entry.lease)
+                let (Holder::Owner(name, owner), Token::Cp(token), Some(_), false) =
+                    (&entry.holder, entry.token, &entry.lease, entry.lingering)
                 else {
                     continue;
                 };
@@ -211,7 +216,9 @@ impl Table {
             reason: record.reason,
             cause: EndCause { kind: record.kind, credential: record.credential },
         });
-        NameHistory { past: past.collect(), current: self.name(name) }
+        let mut current = self.name(name).filter(|entry| !entry.lingering);
+        current.iter_mut().for_each(|entry| entry.meta.omit_if_large());
+        NameHistory { past: past.collect(), current }
     }
 
     /// Checks that each record has its own row in the index, and that no later record can take it.
@@ -222,7 +229,7 @@ impl Table {
             return Err("the history has an impossible fencing token or revision");
         }
         if records.iter().any(|((name, token), _)| {
-            self.names.get(&name).is_some_and(|(_, grant)| grant.token == token)
+            self.name(&name).is_some_and(|entry| entry.is_current(Token::Cp(token)))
         }) {
             return Err("the history has a grant that has not ended");
         }

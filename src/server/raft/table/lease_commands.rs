@@ -18,11 +18,11 @@
 //! the same id, so `Release` identifies a lease by its *number*: the revision that created it.
 
 use quorate_api::{
-    Change, CredentialName, DeleteOutcome, EndReason, KeepAliveReply, LeaseId, LeaseInfo, Outcome,
-    Page, Rejection, Token,
+    Change, CredentialName, DeleteOutcome, EndReason, KeepAliveReply, LeaseId, Outcome, Rejection,
+    Token, UnixMillis,
 };
 
-use super::leases::{EndingLeases, Key, LeaseEnd, LeaseFacts};
+use super::leases::{EndingLeases, Key, LINGER_TIMER, LeaseEnd, LeaseFacts};
 use super::{Events, LeaseEvent, Table};
 use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 
@@ -56,7 +56,8 @@ impl Table {
 
         // If a live lease has the same id, TTL and credential, this is a retry, which must succeed.
         if let Some(live) = self.leases.get(&lease) {
-            if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential {
+            if live.ttl_ms == ttl_ms && live.credential.as_ref() == credential && live.end.is_none()
+            {
                 return Outcome::LeaseHeld { lease, ttl_ms };
             }
             return Outcome::Rejected(Rejection::LeaseTaken);
@@ -90,14 +91,14 @@ impl Table {
         lease: &LeaseId,
         by: Option<&CredentialName>,
         release: Release,
+        at: UnixMillis,
         events: &mut Events,
     ) -> Outcome {
-        let Some(live) = self.leases.get(lease) else {
+        let live = match self.leases.usable(lease) {
+            Ok(live) => live,
             // If the lease has already ended, this is probably a retry.
-            if self.leases.has_ended(lease) {
-                return Outcome::Ended(DeleteOutcome::Before);
-            }
-            return Outcome::Rejected(Rejection::LeaseUnknown);
+            Err(Rejection::LeaseExpired) => return Outcome::Ended(DeleteOutcome::Before),
+            Err(rejection) => return Outcome::Rejected(rejection),
         };
 
         if !live.may_change(by) {
@@ -105,6 +106,9 @@ impl Table {
         }
 
         match release {
+            _ if live.terms.is_some() => {
+                self.end_by_terms(live.number, LeaseEnd::Revoked, at, events);
+            }
             Release::Now => {
                 self.end_lease_immediately(live.number, &EndReason::LeaseRevoked, events)
             }
@@ -116,15 +120,24 @@ impl Table {
         Outcome::Ended(DeleteOutcome::Now)
     }
 
-    /// Expires a lease, unless it has already ended.
-    pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
-        if self.leases.has_number(number) {
+    /// Expires a lease, or ends its lingering, unless that has already happened.
+    pub(super) fn expire(&mut self, number: u64, at: UnixMillis, events: &mut Events) {
+        if number & LINGER_TIMER != 0 {
+            self.end_lingering(number & !LINGER_TIMER, at, events);
+        } else if !self.end_by_terms(number, LeaseEnd::Expired, at, events)
+            && self.leases.has_number(number)
+        {
             self.end_lease_immediately(number, &EndReason::LeaseExpired, events);
         }
     }
 
     /// Deletes a live lease and its entries.
-    fn end_lease_immediately(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
+    pub(super) fn end_lease_immediately(
+        &mut self,
+        number: u64,
+        reason: &EndReason,
+        events: &mut Events,
+    ) {
         let mut changes = self.remove_lease(number, reason, events);
 
         // The lease may be large even here, for example if it grew after the log command was
@@ -151,10 +164,10 @@ impl Table {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
         self.charges.remove_lease(number, &lease, &ended.credential);
         self.queues.remove_lease(number, events);
-        events.leases.push(LeaseEvent::Ended { number });
+        events.leases.push(LeaseEvent::Ended { number: ended.facts().number });
 
         // Watchers see an expiry as a change of its own, and a revocation only through the entries.
-        if *reason == EndReason::LeaseExpired {
+        if *reason == EndReason::LeaseExpired && ended.end.is_none() {
             vec![Change::LeaseExpired { lease }]
         } else {
             Vec::new()
@@ -177,7 +190,19 @@ impl Table {
 
     /// Releases up to `entries_max` entries of a lease. If the lease is still live, it expires
     /// first.
-    pub(super) fn release_entries(&mut self, number: u64, entries_max: u64, events: &mut Events) {
+    pub(super) fn release_entries(
+        &mut self,
+        number: u64,
+        entries_max: u64,
+        at: UnixMillis,
+        events: &mut Events,
+    ) {
+        // A lease with terms is never much larger than one step, and ends in one.
+        let terms = self.leases.numbered(number & !LINGER_TIMER).and_then(|(_, lease)| lease.terms);
+        if terms.is_some() {
+            return self.expire(number, at, events);
+        }
+
         let mut changes = if self.leases.has_number(number) {
             self.end_lease_gradually(number, LeaseEnd::Expired, events)
         } else {
@@ -229,11 +254,8 @@ impl Table {
         lease: &LeaseId,
         by: Option<&CredentialName>,
     ) -> Result<LeaseFacts, Rejection> {
-        match self.leases.get(lease) {
-            Some(live) if live.may_change(by) => Ok(live.facts()),
-            Some(_) => Err(Rejection::LeaseForeign),
-            None => Err(self.leases.rejection(lease).expect("it is not live")),
-        }
+        let live = self.leases.usable(lease)?;
+        if live.may_change(by) { Ok(live.facts()) } else { Err(Rejection::LeaseForeign) }
     }
 
     /// Returns the response to a keep-alive of a live lease. `tokens` are the fencing tokens that
@@ -251,8 +273,7 @@ impl Table {
 
     /// Returns the live lease with this number.
     pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
-        let id = self.leases.id(number)?;
-        self.leases.get(&id).map(|lease| lease.facts())
+        self.leases.numbered(number & !LINGER_TIMER).map(|(_, lease)| lease.facts())
     }
 
     /// Returns all live leases, oldest first.
@@ -268,18 +289,5 @@ impl Table {
         let mut leases = self.leases().filter(has_name).collect::<Vec<_>>();
         leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
         leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
-    }
-
-    /// Returns the live leases, starting at a page's cursor.
-    pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
-        self.leases.page(page).map(|(id, lease)| lease.info(&id))
-    }
-
-    /// Returns the number and the public description of a live lease.
-    pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Rejection> {
-        match self.leases.get(id) {
-            Some(lease) => Ok((lease.number, lease.info(id))),
-            None => Err(self.leases.rejection(id).expect("it is not live")),
-        }
     }
 }

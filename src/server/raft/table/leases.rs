@@ -15,14 +15,14 @@
 //! *released*, in that same log command. A large lease is *ending* until later log commands have
 //! released all its entries, and clients already treat it as ended. The ids of recently ended
 //! leases are remembered, so that a client learns that its lease has expired, and not merely that
-//! it is unknown.
+//! it is unknown. A lease with terms is different: see [`lingering`](super::lingering).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    CredentialName, EndReason, Group, LeaseEpoch, LeaseId, LeaseInfo, Member, Name, Page,
-    Rejection, Token, TokenDigest,
+    CredentialName, EndReason, Group, LINGERING_ENTRIES_MAX, LeaseEpoch, LeaseId, LeaseInfo,
+    LeaseTerms, Member, Name, Page, Rejection, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,8 @@ pub const ENDED_KEPT_MAX: usize = 100_000;
 /// Maximum bytes of the ids and revisions of ended leases. Clients cannot free this memory, so it
 /// counts towards no credential's limit.
 const ENDED_BYTES_MAX: usize = 4 << 20;
+/// The bit that turns the number of a lease into that of the timer for its lingering.
+pub(super) const LINGER_TIMER: u64 = 1 << 63;
 
 /// All leases that are live, ending or recently ended.
 ///
@@ -65,7 +67,7 @@ pub(super) struct Leases {
     pub ending: EndingLeases,
 }
 
-/// A live lease.
+/// A lease that is live, or lingers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     pub number: u64,
@@ -77,12 +79,21 @@ pub struct Lease {
     pub digest: TokenDigest,
     /// The highest epoch of any write under the lease (protocol C6), if any has had one.
     pub epoch: Option<u64>,
+    pub terms: Option<LeaseTerms>,
+    /// The way in which the lease has ended, if it lingers.
+    pub end: Option<LeaseEnd>,
 }
 
 impl Lease {
     pub fn facts(&self) -> LeaseFacts {
         let Self { number, ttl_ms, entries, digest, .. } = *self;
-        LeaseFacts { number, ttl_ms, entries, digest }
+        let facts = LeaseFacts { number, ttl_ms, entries, digest };
+        match (&self.terms, self.end) {
+            (Some(terms), Some(_)) => {
+                LeaseFacts { number: number | LINGER_TIMER, ttl_ms: terms.linger_ms, ..facts }
+            }
+            _ => facts,
+        }
     }
 
     pub fn info(&self, id: &LeaseId) -> LeaseInfo {
@@ -186,7 +197,8 @@ impl EndingLeases {
     }
 }
 
-/// The facts that the leader needs about a live lease to renew and expire it.
+/// The facts that the leader needs about a live lease to renew and expire it. If the lease lingers,
+/// the number and the TTL are those of the timer that ends this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseFacts {
     pub number: u64,
@@ -214,11 +226,6 @@ impl Leases {
         self.live.contains_key(id)
     }
 
-    /// Returns whether this is the id of an ended lease that has not been forgotten yet.
-    pub fn has_ended(&self, id: &LeaseId) -> bool {
-        self.ended.contains_key(id)
-    }
-
     /// Returns the live leases in the order of their numbers.
     pub fn oldest_first(&self) -> impl Iterator<Item = Lease> {
         self.ids.iter().filter_map(|(_, id)| self.live.get(&id))
@@ -232,6 +239,12 @@ impl Leases {
     /// Returns the id of the live lease with this number.
     pub fn id(&self, number: u64) -> Option<LeaseId> {
         self.ids.get(&number)
+    }
+
+    /// Returns the live lease with this number, and its id.
+    pub fn numbered(&self, number: u64) -> Option<(LeaseId, Lease)> {
+        let id = self.id(number)?;
+        self.get(&id).map(|lease| (id, lease))
     }
 
     /// Returns the number of the live lease with this id.
@@ -284,15 +297,24 @@ impl Leases {
         self.live.len() + self.ended.len()
     }
 
-    /// Returns why the lease cannot be used, or `None` if it is live.
-    pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
-        if self.live.contains_key(lease) {
-            None
-        } else if self.ended.contains_key(lease) {
-            Some(Rejection::LeaseExpired)
-        } else {
-            Some(Rejection::LeaseUnknown)
+    /// Returns the lease with this id, or why it cannot be used.
+    pub fn usable(&self, id: &LeaseId) -> Result<Lease, Rejection> {
+        match self.live.get(id) {
+            Some(lease) if lease.end.is_none() => Ok(lease),
+            None if !self.ended.contains_key(id) => Err(Rejection::LeaseUnknown),
+            Some(_) | None => Err(Rejection::LeaseExpired),
         }
+    }
+
+    /// Checks that an entry may be bound to this lease, if there is one.
+    pub fn admit(&self, id: Option<&LeaseId>, key: impl FnOnce() -> Key) -> Result<(), Rejection> {
+        let Some(id) = id else { return Ok(()) };
+        let lease = self.usable(id)?;
+        if lease.terms.is_some() && lease.entries >= LINGERING_ENTRIES_MAX && !self.binds(id, key())
+        {
+            return Err(Rejection::LeaseFull);
+        }
+        Ok(())
     }
 
     /// Records the epoch of a write by the credential `by`, or rejects the write. From then on, no
@@ -302,11 +324,11 @@ impl Leases {
         write: &LeaseEpoch,
         by: Option<&CredentialName>,
     ) -> Result<(), Rejection> {
-        let lease = match self.live.get(&write.lease) {
-            Some(lease) if lease.number <= write.incarnation => lease,
-            // A live lease has only inherited the id of the one that the client means.
-            _ => return Err(self.rejection(&write.lease).unwrap_or(Rejection::LeaseExpired)),
-        };
+        // A later lease has only inherited the id of the one that the client means.
+        let lease = self.usable(&write.lease)?;
+        if lease.number > write.incarnation {
+            return Err(Rejection::LeaseExpired);
+        }
 
         if !lease.may_change(by) {
             return Err(Rejection::LeaseForeign);
@@ -372,7 +394,16 @@ impl Leases {
         }
 
         let digest = TokenDigest::default();
-        let lease = Lease { number, ttl_ms, credential, entries: 0, digest, epoch: None };
+        let lease = Lease {
+            number,
+            ttl_ms,
+            credential,
+            entries: 0,
+            digest,
+            epoch: None,
+            terms: None,
+            end: None,
+        };
         self.ids.insert(&number, &id);
         self.live.insert(&id, &lease);
         debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
@@ -447,6 +478,14 @@ impl Leases {
             .all(|(number, id)| self.number(&id) == Some(number) && number <= revision);
         if self.ids.len() != self.live.len() || !are_valid {
             return Err("a lease and its number are inconsistent");
+        }
+
+        let has_valid_terms = |lease: Lease| match lease.terms {
+            Some(terms) => terms.is_valid(),
+            None => lease.end.is_none(),
+        };
+        if !self.live.iter().all(|(_, lease)| has_valid_terms(lease)) {
+            return Err("a lease has impossible terms");
         }
 
         // A live lease with the number of an ending lease would share its bindings.

@@ -20,6 +20,7 @@
 //!
 //! - [`names`], [`groups`]: registering and joining
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
+//! - [`lingering`]: leases that keep their entries after their end
 //! - [`queues`]: waiting for a name
 //! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`history`]: who has held a name, and why that ended
@@ -34,6 +35,7 @@ mod guards;
 mod history;
 mod lease_commands;
 mod leases;
+mod lingering;
 mod names;
 mod packed;
 mod queries;
@@ -65,6 +67,8 @@ use crate::credentials::ClusterCredentials;
 pub use charges::{GROWTH_FACTOR_MAX, WaiterSizes};
 pub use history::EndRecord;
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
+pub use lingering::is_linger_timer;
+pub use queries::QueryScope;
 pub use queues::{Turn, Waiter};
 pub use sections::{Row, Section, TableBuilder};
 
@@ -125,12 +129,26 @@ pub struct Grant {
     /// so that all replicas store the same values.
     pub node: NodeId,
     pub since: UnixMillis,
+    pub state: GrantState,
+}
+
+/// The standing of a grant. Ordinary reads omit a member unless it is `Shown`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GrantState {
+    #[default]
+    Shown,
+    /// The member has joined as hidden.
+    Hidden,
+    /// The grant's lease has ended, and lingers.
+    Lingering,
 }
 
 impl Grant {
     /// Returns the grant as clients see it.
     fn entry(&self, holder: Holder) -> Entry {
         Entry {
+            hidden: self.state != GrantState::Shown && matches!(holder, Holder::Member(..)),
+            lingering: self.state == GrantState::Lingering,
             holder,
             meta: self.meta.clone(),
             lease: self.lease.clone(),
@@ -138,7 +156,6 @@ impl Grant {
             revision: Revision::Cp(self.changed),
             node: self.node,
             since: self.since,
-            hidden: false,
         }
     }
 }
@@ -158,7 +175,7 @@ pub struct Events {
 /// The creation or deletion of a lease, for the leader's lease timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
-    /// `number` is the revision that created the lease.
+    /// `number` is the revision that created the lease, or the timer of a lease that lingers.
     Began {
         number: u64,
         ttl_ms: u64,
@@ -240,7 +257,7 @@ impl Table {
             LogCommand::Expire { leases, at } => {
                 // A waiter whose lease expires in this step must not get a name first.
                 for number in leases {
-                    self.expire(*number, events);
+                    self.expire(*number, at.unwrap_or_default(), events);
                 }
                 if let Some(at) = at {
                     self.record_ends(change_sets_before, &Origin::expiry(*at), events);
@@ -248,13 +265,18 @@ impl Table {
                 self.serve_queues(change_sets_before, *at, events);
             }
             LogCommand::Release { lease, entries_max, at } => {
-                self.release_entries(*lease, *entries_max, events);
+                self.release_entries(*lease, *entries_max, at.unwrap_or_default(), events);
                 self.serve_queues(change_sets_before, *at, events);
             }
             LogCommand::Credentials(edits) => {
                 let credentials = Arc::make_mut(&mut self.credentials);
                 edits.iter().for_each(|edit| credentials.apply(edit.clone()));
             }
+        }
+
+        // A writer does not need large metadata back, and a follower would have to receive it.
+        for entry in results.iter_mut().filter_map(|result| result.outcome.entry_mut()) {
+            entry.meta.omit_if_large();
         }
 
         if cfg!(debug_assertions) {
@@ -309,13 +331,13 @@ impl Table {
                 (Some(rejection), _) => Outcome::Rejected(rejection.clone()),
 
                 (None, Action::RevokeLease { lease, by }) if write.defers_release => {
-                    self.revoke_lease(lease, by.as_ref(), Release::Later, events)
+                    self.revoke_lease(lease, by.as_ref(), Release::Later, command.at, events)
                 }
                 (None, action) => match self.check_lease_rules(write, action) {
                     Ok(()) if write.keeps_metadata => {
-                        self.apply_in_turn(&self.with_kept_meta(command), write.waits, events)
+                        self.apply_by_rules(write, &self.with_kept_meta(command), events)
                     }
-                    Ok(()) => self.apply_in_turn(command, write.waits, events),
+                    Ok(()) => self.apply_by_rules(write, command, events),
                     Err(rejection) => Outcome::Rejected(rejection),
                 },
             };
@@ -324,6 +346,21 @@ impl Table {
             }
             self.serve_queues(change_sets_before, Some(command.at), events);
             results.push(CommandResult { outcome, revision: self.revision });
+        }
+    }
+
+    /// Applies a command with the rules that its write has for that kind of command.
+    fn apply_by_rules(&mut self, write: &Write, command: &Command, events: &mut Events) -> Outcome {
+        match (&command.action, &write.terms) {
+            (Action::Join { group, member, meta, lease }, _) if write.hides_members => {
+                let grant = self.new_grant(command, meta, lease);
+                self.join(group, member, Grant { state: GrantState::Hidden, ..grant }, events)
+            }
+            (Action::CreateLease { .. }, Some(terms)) => {
+                let outcome = self.apply(command, events);
+                self.set_terms(outcome, terms)
+            }
+            _ => self.apply_in_turn(command, write.waits, events),
         }
     }
 
@@ -361,16 +398,17 @@ impl Table {
             && let Action::Join { group, member, lease: None, .. } = action
             && let Some(current) = self.member(group, member)
             && current.lease.is_some()
+            && !current.lingering
         {
             return Err(Rejection::MemberLeased { current });
         }
 
-        // A client may bind entries only to the live leases of its own credential, which are the
-        // leases that it may renew.
-        if let Some(credential) = &write.by
+        // A client may bind entries only to the leases of its own credential.
+        if write.by.is_some()
             && let Some(lease) = action.lease_bound_to()
+            && self.leases.get(lease).is_some_and(|lease| !lease.may_change(write.by.as_ref()))
         {
-            self.renewable(lease, Some(credential))?;
+            return Err(Rejection::LeaseForeign);
         }
         Ok(())
     }
@@ -393,7 +431,7 @@ impl Table {
                 self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), events)
             }
             Action::RevokeLease { lease, by } => {
-                self.revoke_lease(lease, by.as_ref(), Release::Now, events)
+                self.revoke_lease(lease, by.as_ref(), Release::Now, command.at, events)
             }
         }
     }
@@ -408,6 +446,7 @@ impl Table {
             changed: self.revision + 1,
             node: command.node,
             since: command.at,
+            state: GrantState::Shown,
         }
     }
 
@@ -439,6 +478,13 @@ impl Table {
         for change in &changes {
             self.update_charges(change);
         }
+        self.add_uncharged_revision(changes, events);
+    }
+
+    /// Adds a revision whose changes leave the size of each lease's entries as it is.
+    fn add_uncharged_revision(&mut self, mut changes: Vec<Change>, events: &mut Events) {
+        // A few large entries would displace the whole history of changes.
+        changes.iter_mut().for_each(Change::omit_large_meta);
 
         self.revision += 1;
         events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
@@ -470,7 +516,7 @@ impl Table {
 
         self.check_consistency()?;
 
-        if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
+        if self.leases.oldest_first().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
             return Err("a lease exceeds the maximum TTL");
         }
         Ok(())
@@ -502,6 +548,10 @@ impl Table {
                 return Err("an entry has an impossible fencing token or revision");
             }
             tokens.push(grant.token);
+
+            if grant.state == GrantState::Lingering && !self.lingers(grant.lease.as_ref()) {
+                return Err("an entry lingers without its lease");
+            }
 
             if let Some(lease) = &grant.lease {
                 if !self.leases.binds_grant(lease, key, grant.token) {

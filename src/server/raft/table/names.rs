@@ -27,7 +27,7 @@ use quorate_api::{
 };
 
 use super::leases::Key;
-use super::{Events, Grant, NoSuchGrant, Table};
+use super::{Events, Grant, GrantState, NoSuchGrant, Table};
 
 impl Table {
     /// Returns the entry of a name.
@@ -50,18 +50,24 @@ impl Table {
         &mut self,
         name: &Name,
         owner: &Owner,
-        new: Grant,
+        mut new: Grant,
         condition: &Condition,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(lease) = &new.lease
-            && let Some(rejection) = self.leases.rejection(lease)
-        {
-            return Outcome::Rejected(rejection);
+        let held = self.name_grant(name);
+        if let Err(rejection) = self.leases.admit(new.lease.as_ref(), || Key::Name(name.clone())) {
+            // A name that lingers can be changed by a client that has seen it linger.
+            match (&held, condition) {
+                (Some((_, grant)), Condition::Unchanged(_))
+                    if grant.state == GrantState::Lingering && grant.lease == new.lease =>
+                {
+                    new.state = GrantState::Lingering;
+                }
+                _ => return Outcome::Rejected(rejection),
+            }
         }
 
         // `Absent` fails even if the name belongs to the same owner and lease.
-        let held = self.name_grant(name);
         if let (Condition::Absent, Some((current_owner, grant))) = (condition, &held) {
             let current = grant.entry(Holder::Owner(name.clone(), current_owner.clone()));
             return Outcome::Rejected(Rejection::NameExists { current });
@@ -157,7 +163,9 @@ impl Table {
     ) -> Result<Option<u64>, Rejection> {
         match (condition, current) {
             // A handover needs the fencing token of the current grant.
-            (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => {
+            (Condition::Token(token), Some(grant))
+                if *token == Token::Cp(grant.token) && grant.state != GrantState::Lingering =>
+            {
                 Ok(Some(grant.token))
             }
             (Condition::Token(_), _) => Err(Rejection::TokenStale { current: self.name(name) }),

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::leases::Leases;
 use super::packed::{PackedKey, PackedMap};
-use super::{Events, Grant, Table};
+use super::{Events, Grant, GrantState, Table};
 use crate::raft::log_command::Write;
 
 /// Maximum number of waiters under one lease, because they all leave in the step that ends it. A
@@ -199,6 +199,14 @@ impl Table {
         }
     }
 
+    /// Removes the waiters of a lease that keeps its other charges.
+    pub(super) fn remove_waiters_of(&mut self, lease: u64, events: &mut Events) {
+        for (key, ticket) in Vec::from_iter(self.queues.tickets_of(lease)) {
+            self.remove_waiter(&key.name(), ticket);
+            events.ended_waits.push(ticket);
+        }
+    }
+
     fn remove_waiter(&mut self, name: &Name, ticket: u64) -> Waiter {
         let waiter = self.queues.waiters.remove(&(name.clone(), ticket)).expect("it has a ticket");
         let lease = self.leases.number(&waiter.lease).expect("a waiter's lease is live");
@@ -249,6 +257,7 @@ impl Table {
             changed: self.revision + 1,
             node,
             since: at.unwrap_or(since),
+            state: GrantState::Shown,
         };
         self.grant_name(name, &owner, grant, events);
         events.ended_waits.push(ticket);

@@ -8,12 +8,12 @@ use std::io;
 use quorate_api::{Group, LeaseId, Member, Name, Owner};
 
 use super::charges::Charges;
-use super::groups::Groups;
+use super::groups::{Groups, count};
 use super::history::{EndRecord, History};
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
-use super::packed::PackedBuilder;
+use super::packed::{PackedBuilder, PackedMap};
 use super::queues::{Queues, Waiter};
-use super::{Grant, Table};
+use super::{Grant, GrantState, Table};
 use crate::credentials::ClusterCredentials;
 
 /// One map of the table.
@@ -150,6 +150,7 @@ pub struct TableBuilder {
     names: PackedBuilder<Name, (Owner, Grant)>,
     members: PackedBuilder<(Group, Member), Grant>,
     group_sizes: PackedBuilder<Group, u64>,
+    hidden_sizes: PackedMap<Group, u64>,
     /// The group of the latest member, and its size so far.
     last_group: Option<(Group, u64)>,
     leases: PackedBuilder<LeaseId, Lease>,
@@ -170,6 +171,9 @@ impl TableBuilder {
             Row::Name(name, owner, grant) => self.names.push(&name, &(owner, grant)),
             Row::Member(group, member, grant) => {
                 self.count_member(&group)?;
+                if grant.state != GrantState::Shown {
+                    count(&mut self.hidden_sizes, &group, 1);
+                }
                 self.members.push(&(group, member), &grant)
             }
             Row::Lease(id, lease) => self.leases.push(&id, &lease),
@@ -222,7 +226,11 @@ impl TableBuilder {
         let table = Table {
             revision,
             names: self.names.finish(),
-            groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
+            groups: Groups {
+                members: self.members.finish(),
+                sizes: self.group_sizes.finish(),
+                hidden_sizes: self.hidden_sizes,
+            },
             queues: Queues::new(self.waiters.finish(), &leases),
             history: History::new(self.history.finish()),
             leases,

@@ -541,6 +541,7 @@ fn entry() -> Entry {
         node: 3,
         since: UnixMillis(9),
         hidden: false,
+        lingering: false,
     }
 }
 
@@ -571,6 +572,7 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
         Queued => Rejection::Queued { current: entry() },
         GuardFailed => Rejection::GuardFailed { name: text("billing"), current: Some(entry()) },
         Aborted => Rejection::Aborted,
+        LeaseFull => Rejection::LeaseFull,
     })
 }
 
@@ -585,6 +587,7 @@ fn add_outcomes(golden: &mut Golden) {
                 | Rejection::Queued { .. }
                 | Rejection::GuardFailed { .. }
                 | Rejection::Aborted
+                | Rejection::LeaseFull
         )
     });
     add_frozen(golden, rejections);

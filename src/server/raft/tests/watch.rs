@@ -33,6 +33,7 @@ fn event(revision: u64, name: &str) -> ChangeSet {
         node: 1,
         since: UnixMillis(0),
         hidden: false,
+        lingering: false,
     };
     let changes = vec![Change::Registered { entry, previous: None }];
     ChangeSet { revision: Revision::Cp(revision), changes }

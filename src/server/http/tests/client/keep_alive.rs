@@ -46,6 +46,7 @@ fn entry(owner: &str) -> Entry {
         node: 1,
         since: UnixMillis(1_600_000_000_000),
         hidden: false,
+        lingering: false,
     }
 }
 

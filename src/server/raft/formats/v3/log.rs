@@ -92,12 +92,14 @@ fn freeze_write(write: Write) -> LogCommandV3 {
         first_revision,
         keeps_metadata,
         waits,
+        hides_members,
+        terms,
         defers_release,
         detaches_members,
     } = write;
     debug_assert_eq!(
-        (guards, author, epoch, first_revision, keeps_metadata, waits),
-        (None, None, None, None, false, false),
+        (guards, author, epoch, first_revision, terms, keeps_metadata || waits || hides_members),
+        (None, None, None, None, None, false),
         "these fields need version 4"
     );
 

@@ -7,13 +7,13 @@
 use quorate_api::{
     Action, Command, Condition, ConflictRecord, Contender, CredentialName, DeleteOutcome,
     EndReason, Entry, FailureReason, Group, HiddenOwner, Holder, KeepAlive, KeepAliveReply,
-    LeaseId, Member, Meta, Name, NodeId, Outcome, Owner, RecordId, Rejection, Revision, Token,
-    TokenDigest, UnixMillis,
+    LeaseId, LeaseTerms, Member, Meta, Name, NodeId, Outcome, Owner, RecordId, Rejection, Revision,
+    Token, TokenDigest, UnixMillis,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::raft::log_command::CommandResult;
-use crate::raft::table::{Grant, Key, Lease};
+use crate::raft::table::{Grant, GrantState, Key, Lease, LeaseEnd};
 use crate::registry::CommandFailure;
 
 /// A domain type that has an encoding in version 3. Use it as `#[serde(with = "Frozen")]`.
@@ -247,6 +247,8 @@ enum RejectionV3 {
     },
     #[serde(skip)]
     Aborted,
+    #[serde(skip)]
+    LeaseFull,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -260,6 +262,8 @@ struct EntryV3 {
     node: NodeId,
     since: UnixMillis,
     hidden: bool,
+    #[serde(skip)]
+    lingering: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -336,6 +340,8 @@ struct GrantV3 {
     changed: u64,
     node: NodeId,
     since: UnixMillis,
+    #[serde(skip)]
+    state: GrantState,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -348,6 +354,10 @@ struct LeaseV3 {
     digest: TokenDigest,
     #[serde(skip)]
     epoch: Option<u64>,
+    #[serde(skip)]
+    terms: Option<LeaseTerms>,
+    #[serde(skip)]
+    end: Option<LeaseEnd>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -14,7 +14,8 @@ use quorate_api::{Action, Command, Condition, Guard, LeaseEpoch, Revision, Token
 
 use super::credentials::EditRecord;
 use super::{
-    VERSION, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
+    TermsRecord, VERSION, append, meta_of, meta_text, optional_text, revision_number, text,
+    token_number,
 };
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::formats::Damage;
@@ -78,6 +79,10 @@ enum LogRecord<'a> {
         /// The author's credential, which is empty if it has none.
         #[b(8)]
         author: Option<&'a str>,
+        #[n(9)]
+        hides_members: Option<bool>,
+        #[b(10)]
+        terms: Option<TermsRecord<'a>>,
     },
     #[n(1)]
     Expire {
@@ -245,6 +250,8 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         first_revision,
         keeps_metadata,
         waits,
+        hides_members,
+        terms,
         defers_release,
         detaches_members,
     } = write;
@@ -262,6 +269,8 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         first_revision: *first_revision,
         keeps_metadata: keeps_metadata.then_some(true),
         waits: waits.then_some(true),
+        hides_members: hides_members.then_some(true),
+        terms: terms.as_ref().map(Into::into),
         author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
         guards: guards.as_ref().map(|guards| guards.iter().map(GuardRecord::from).collect()),
     }
@@ -300,6 +309,8 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 waits,
                 guards,
                 author,
+                hides_members,
+                terms,
             } => writes.push(Write {
                 author: author.map(author_of).transpose()?,
                 guards: guards
@@ -311,6 +322,8 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 first_revision,
                 keeps_metadata: keeps_metadata.unwrap_or(false),
                 waits: waits.unwrap_or(false),
+                hides_members: hides_members.unwrap_or(false),
+                terms: terms.map(TryInto::try_into).transpose()?,
                 defers_release: defers_release.unwrap_or(false),
                 detaches_members: false,
             }),

@@ -17,8 +17,8 @@ pub mod log;
 pub mod results;
 pub mod snapshot;
 
-use minicbor::Encode;
-use quorate_api::{Meta, Revision, Token};
+use minicbor::{Decode, Encode};
+use quorate_api::{IdentError, LeaseTerms, Meta, Revision, Token, committed};
 use serde::de::DeserializeOwned;
 use serde::de::value::{self, StrDeserializer};
 
@@ -53,7 +53,33 @@ fn meta_text(meta: &Meta) -> Option<&str> {
 }
 
 fn meta_of(value: Option<&str>) -> Result<Meta, Damage> {
-    Ok(optional_text(value)?.unwrap_or_else(Meta::empty))
+    match value {
+        None => Ok(Meta::empty()),
+        Some(text) if committed::is_decoding() => Ok(Meta::committed(text)),
+        Some(text) => text.parse().map_err(|error: IdentError| Damage(error.to_string())),
+    }
+}
+
+#[derive(Encode, Decode)]
+struct TermsRecord<'a> {
+    #[n(0)]
+    linger_ms: u64,
+    #[b(1)]
+    heir: Option<&'a str>,
+}
+
+impl<'a> From<&'a LeaseTerms> for TermsRecord<'a> {
+    fn from(LeaseTerms { linger_ms, heir }: &'a LeaseTerms) -> Self {
+        Self { linger_ms: *linger_ms, heir: heir.as_ref().map(|heir| heir.as_str()) }
+    }
+}
+
+impl TryFrom<TermsRecord<'_>> for LeaseTerms {
+    type Error = Damage;
+
+    fn try_from(TermsRecord { linger_ms, heir }: TermsRecord) -> Result<Self, Damage> {
+        Ok(Self { linger_ms, heir: optional_text(heir)? })
+    }
 }
 
 /// Returns the number of a fencing token. One of `ap` matches no grant in `cp`, and neither does 0.

@@ -2,7 +2,9 @@
 //! positional, and contains them as a string of bytes: `#[serde(with = "v4::results")]`.
 
 use minicbor::{Decode, Encode};
-use quorate_api::{DeleteOutcome, Entry, Holder, Outcome, Rejection, Revision, Token, UnixMillis};
+use quorate_api::{
+    DeleteOutcome, Entry, Holder, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
+};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serializer};
 
@@ -107,6 +109,8 @@ enum OutcomeRecord<'a> {
     },
     #[n(19)]
     Aborted,
+    #[n(20)]
+    LeaseFull,
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
@@ -130,6 +134,12 @@ struct EntryRecord<'a> {
     lease: Option<&'a str>,
     #[b(8)]
     meta: Option<&'a str>,
+    #[n(9)]
+    is_meta_omitted: Option<bool>,
+    #[n(10)]
+    hidden: Option<bool>,
+    #[n(11)]
+    lingering: Option<bool>,
 }
 
 pub fn serialize<S: Serializer>(
@@ -197,6 +207,7 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                     Self::GuardFailed { name: name.as_str(), current }
                 }
                 Rejection::Aborted => Self::Aborted,
+                Rejection::LeaseFull => Self::LeaseFull,
             },
         }
     }
@@ -245,6 +256,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
                 Rejection::GuardFailed { name: text(name)?, current: optional(current)? }
             }
             Record::Aborted => Rejection::Aborted,
+            Record::LeaseFull => Rejection::LeaseFull,
         };
         Ok(Self::Rejected(rejection))
     }
@@ -252,7 +264,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
 
 impl<'a> From<&'a Entry> for EntryRecord<'a> {
     fn from(entry: &'a Entry) -> Self {
-        let Entry { holder, meta, lease, token, revision, node, since, hidden: _ } = entry;
+        let Entry { holder, meta, lease, token, revision, node, since, hidden, lingering } = entry;
         let (is_member, key, holder) = match holder {
             Holder::Owner(name, owner) => (false, name.as_str(), owner.as_str()),
             Holder::Member(group, member) => (true, group.as_str(), member.as_str()),
@@ -267,6 +279,9 @@ impl<'a> From<&'a Entry> for EntryRecord<'a> {
             since: since.0,
             lease: lease.as_ref().map(|lease| lease.as_str()),
             meta: meta_text(meta),
+            is_meta_omitted: meta.is_omitted().then_some(true),
+            hidden: hidden.then_some(true),
+            lingering: lingering.then_some(true),
         }
     }
 }
@@ -282,13 +297,18 @@ impl TryFrom<EntryRecord<'_>> for Entry {
         };
         Ok(Self {
             holder,
-            meta: meta_of(record.meta)?,
+            meta: if record.is_meta_omitted == Some(true) {
+                Meta::omitted()
+            } else {
+                meta_of(record.meta)?
+            },
             lease: optional_text(record.lease)?,
             token: Token::Cp(record.token),
             revision: Revision::Cp(record.revision),
             node: record.node,
             since: UnixMillis(record.since),
-            hidden: false,
+            hidden: record.hidden == Some(true),
+            lingering: record.lingering == Some(true),
         })
     }
 }

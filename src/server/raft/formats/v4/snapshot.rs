@@ -7,13 +7,13 @@ use minicbor::{Decode, Decoder, Encode};
 use quorate_api::{EndKind, PastReason, UnixMillis};
 
 use super::credentials::EditRecord;
-use super::{append, meta_of, meta_text, optional_text, text};
+use super::{TermsRecord, append, meta_of, meta_text, optional_text, text};
 use crate::credentials::CredentialEdit;
 use crate::raft::formats::Damage;
 use crate::raft::formats::pieces::{PieceReader, PieceWriter};
 use crate::raft::storage::snapshot_format::SnapshotContent;
 use crate::raft::table::{
-    EndRecord, Grant, Key, Lease, LeaseEnd, Row, Section, TableBuilder, Waiter,
+    EndRecord, Grant, GrantState, Key, Lease, LeaseEnd, Row, Section, TableBuilder, Waiter,
 };
 use crate::raft::types::RemovedNodes;
 
@@ -66,6 +66,11 @@ enum RowRecord<'a> {
         epoch: Option<u64>,
         #[b(6)]
         credential: Option<&'a str>,
+        #[b(7)]
+        terms: Option<TermsRecord<'a>>,
+        /// Present if the lease lingers.
+        #[n(8)]
+        is_revoked: Option<bool>,
     },
     #[n(4)]
     LeaseId {
@@ -182,6 +187,9 @@ struct GrantRecord<'a> {
     meta: Option<&'a str>,
     #[n(6)]
     superseded: Option<u64>,
+    /// Present unless the grant is shown. If it is false, the grant is hidden.
+    #[n(7)]
+    lingers: Option<bool>,
 }
 
 pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
@@ -238,17 +246,20 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
             Row::Member(group, member, grant) => {
                 Self::Member { group: group.as_str(), member: member.as_str(), grant: grant.into() }
             }
-            Row::Lease(id, Lease { number, ttl_ms, credential, entries, digest, epoch }) => {
-                Self::Lease {
-                    id: id.as_str(),
-                    number: *number,
-                    ttl_ms: *ttl_ms,
-                    entries: *entries,
-                    digest: (*digest).into(),
-                    epoch: *epoch,
-                    credential: credential.as_ref().map(|credential| credential.as_str()),
-                }
-            }
+            Row::Lease(
+                id,
+                Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end },
+            ) => Self::Lease {
+                id: id.as_str(),
+                number: *number,
+                ttl_ms: *ttl_ms,
+                entries: *entries,
+                digest: (*digest).into(),
+                epoch: *epoch,
+                terms: terms.as_ref().map(Into::into),
+                is_revoked: end.map(|end| end == LeaseEnd::Revoked),
+                credential: credential.as_ref().map(|credential| credential.as_str()),
+            },
             Row::LeaseId(number, id) => Self::LeaseId { number: *number, id: id.as_str() },
             Row::Binding(number, Key::Name(name)) => {
                 Self::Binding { number: *number, key: name.as_str(), member: None }
@@ -302,10 +313,24 @@ impl TryFrom<RowRecord<'_>> for Item {
             RowRecord::Member { group, member, grant } => {
                 Row::Member(text(group)?, text(member)?, grant.try_into()?)
             }
-            RowRecord::Lease { id, number, ttl_ms, entries, digest, epoch, credential } => {
+            RowRecord::Lease {
+                id,
+                number,
+                ttl_ms,
+                entries,
+                digest,
+                epoch,
+                credential,
+                terms,
+                is_revoked,
+            } => {
                 let credential = optional_text(credential)?;
                 let digest = digest.into();
-                Row::Lease(text(id)?, Lease { number, ttl_ms, credential, entries, digest, epoch })
+                let terms = terms.map(TryInto::try_into).transpose()?;
+                let end = is_revoked.map(lease_end);
+                let lease =
+                    Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end };
+                Row::Lease(text(id)?, lease)
             }
             RowRecord::LeaseId { number, id } => Row::LeaseId(number, text(id)?),
             RowRecord::Binding { number, key, member: None } => {
@@ -318,8 +343,7 @@ impl TryFrom<RowRecord<'_>> for Item {
             RowRecord::Ended { id, revision } => Row::Ended(text(id)?, revision),
             RowRecord::EndedAt { revision, id } => Row::EndedAt(revision, text(id)?),
             RowRecord::Ending { number, id, is_revoked } => {
-                let end = if is_revoked { LeaseEnd::Revoked } else { LeaseEnd::Expired };
-                Row::Ending(number, text(id)?, end)
+                Row::Ending(number, text(id)?, lease_end(is_revoked))
             }
             RowRecord::Waiter { name, ticket, owner, lease, node, since, meta } => {
                 let waiter = Waiter {
@@ -359,8 +383,13 @@ impl TryFrom<RowRecord<'_>> for Item {
     }
 }
 
+fn lease_end(is_revoked: bool) -> LeaseEnd {
+    if is_revoked { LeaseEnd::Revoked } else { LeaseEnd::Expired }
+}
+
 impl<'a> From<&'a Grant> for GrantRecord<'a> {
-    fn from(Grant { meta, lease, token, superseded, changed, node, since }: &'a Grant) -> Self {
+    fn from(grant: &'a Grant) -> Self {
+        let Grant { meta, lease, token, superseded, changed, node, since, state } = grant;
         Self {
             token: *token,
             changed: *changed,
@@ -369,6 +398,7 @@ impl<'a> From<&'a Grant> for GrantRecord<'a> {
             lease: lease.as_ref().map(|lease| lease.as_str()),
             meta: meta_text(meta),
             superseded: *superseded,
+            lingers: (*state != GrantState::Shown).then_some(*state == GrantState::Lingering),
         }
     }
 }
@@ -377,9 +407,14 @@ impl TryFrom<GrantRecord<'_>> for Grant {
     type Error = Damage;
 
     fn try_from(record: GrantRecord) -> Result<Self, Damage> {
-        let GrantRecord { token, changed, node, since, lease, meta, superseded } = record;
+        let GrantRecord { token, changed, node, since, lease, meta, superseded, lingers } = record;
+        let state = match lingers {
+            None => GrantState::Shown,
+            Some(false) => GrantState::Hidden,
+            Some(true) => GrantState::Lingering,
+        };
         let meta = meta_of(meta)?;
         let lease = optional_text(lease)?;
-        Ok(Self { meta, lease, token, superseded, changed, node, since: UnixMillis(since) })
+        Ok(Self { meta, lease, token, superseded, changed, node, since: UnixMillis(since), state })
     }
 }

@@ -453,5 +453,6 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::Queued { current } => format!("queued behind {}", current.holder_text()),
         Rejection::GuardFailed { name, current } => format!("refused: {name}, {}", now(current)),
         Rejection::Aborted => "aborted".to_owned(),
+        Rejection::LeaseFull => "refused: the lease holds too much".to_owned(),
     }
 }

@@ -139,6 +139,7 @@ pub fn entry_of(held: &CurrentGrant) -> Entry {
         node: grant.id.incarnation.node,
         since: grant.since,
         hidden: false,
+        lingering: false,
     }
 }
 

@@ -280,6 +280,7 @@ impl Model {
                 node: command.node,
                 since: command.at,
                 hidden: false,
+                lingering: false,
             })
         };
         match &command.action {

@@ -311,7 +311,7 @@ fn parse(request: &Request, arrival: &Arrival) -> Option<(Vec<Action>, Option<u6
         ("PUT", ["names", name]) => {
             let body = serde_json::from_slice::<RegisterBody>(body).ok()?;
             let ttl_ms = body.ttl_ms;
-            let action = body.action(name.parse().ok()?, condition_of(request)?).ok()?;
+            let action = body.action(Mode::Cp, name.parse().ok()?, condition_of(request)?).ok()?;
             return Some((vec![action], ttl_ms));
         }
         ("PUT", ["groups", group, "members", member]) => {
@@ -330,7 +330,7 @@ fn parse(request: &Request, arrival: &Arrival) -> Option<(Vec<Action>, Option<u6
             Action::Leave { group: group.parse().ok()?, member: member.parse().ok()?, token }
         }
         ("POST", ["leases"]) => {
-            let CreateLeaseBody { ttl_ms, lease } = serde_json::from_slice(body).ok()?;
+            let CreateLeaseBody { ttl_ms, lease, .. } = serde_json::from_slice(body).ok()?;
             let lease = lease.and_then(|id| id.parse().ok());
             Action::CreateLease { lease, ttl_ms, credential: arrival.credential.clone() }
         }

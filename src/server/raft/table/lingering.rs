@@ -1,0 +1,136 @@
+//! Leases that keep their entries for a while after their end (protocol C24).
+//!
+//! A lease with [`LeaseTerms`] ends in two steps. It stays among the live leases in between, so
+//! that its entries remain bound and charged, but it has ended for every request:
+//!
+//! ```text
+//! step                      names                            members
+//! expiry or revocation      stay taken, marked as lingering  are hidden
+//! expiry of the new timer   pass to the heir, or are deleted are deleted
+//! ```
+//!
+//! The second step has a timer with a number of its own, so that a late expiry of the lease cannot
+//! cut the time short.
+
+use quorate_api::{
+    Change, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId, LeaseTerms, Outcome, Owner,
+    Rejection, UnixMillis,
+};
+
+use super::leases::{Key, LINGER_TIMER, Lease, LeaseEnd};
+use super::{Events, Grant, GrantState, LeaseEvent, Table};
+
+/// Returns whether a timer with this number ends a lease's lingering.
+pub fn is_linger_timer(number: u64) -> bool {
+    number & LINGER_TIMER != 0
+}
+
+impl Table {
+    /// Gives terms to the lease of a `CreateLease` that had this outcome, and returns the outcome.
+    pub(super) fn set_terms(&mut self, outcome: Outcome, terms: &LeaseTerms) -> Outcome {
+        let (Outcome::LeaseCreated { lease: id, .. } | Outcome::LeaseHeld { lease: id, .. }) =
+            &outcome
+        else {
+            return outcome;
+        };
+
+        let lease = self.leases.get(id).expect("it is live");
+        if lease.entries > LINGERING_ENTRIES_MAX {
+            return Outcome::Rejected(Rejection::LeaseFull);
+        }
+        self.leases.live.insert(id, &Lease { terms: Some(terms.clone()), ..lease });
+        outcome
+    }
+
+    pub(super) fn lingers(&self, lease: Option<&LeaseId>) -> bool {
+        lease.and_then(|id| self.leases.get(id)).is_some_and(|lease| lease.end.is_some())
+    }
+
+    /// Ends a live lease by its terms, unless it lingers already. Returns false if it has none.
+    pub(super) fn end_by_terms(
+        &mut self,
+        number: u64,
+        end: LeaseEnd,
+        at: UnixMillis,
+        events: &mut Events,
+    ) -> bool {
+        let Some((id, lease)) = self.leases.numbered(number) else { return false };
+        if lease.terms.is_none() || lease.end.is_some() {
+            return lease.terms.is_some();
+        }
+
+        self.remove_waiters_of(number, events);
+        let lease = Lease { end: Some(end), ..lease };
+        self.leases.live.insert(&id, &lease);
+        let timer = lease.facts();
+        events.leases.push(LeaseEvent::Ended { number });
+        events.leases.push(LeaseEvent::Began { number: timer.number, ttl_ms: timer.ttl_ms });
+
+        let mut changes = Vec::new();
+        if end == LeaseEnd::Expired {
+            changes.push(Change::LeaseExpired { lease: id });
+        }
+        for key in Vec::from_iter(self.leases.keys(number, None)) {
+            self.mark_lingering(key, end.into(), &mut changes);
+        }
+        self.add_uncharged_revision(changes, events);
+
+        if timer.ttl_ms == 0 || lease.entries == 0 {
+            self.end_lingering(number, at, events);
+        }
+        true
+    }
+
+    fn mark_lingering(&mut self, key: Key, reason: EndReason, changes: &mut Vec<Change>) {
+        let changed = self.revision + 1;
+        let mark = |grant: &Grant| Grant { state: GrantState::Lingering, changed, ..grant.clone() };
+        let (holder, before, after) = match key {
+            Key::Name(name) => {
+                let (owner, before) = self.names.get(&name).expect("it is bound");
+                let after = mark(&before);
+                self.names.insert(&name, &(owner.clone(), after.clone()));
+                (Holder::Owner(name, owner), before, after)
+            }
+            Key::Member(group, member) => {
+                let before = self.groups.get(&group, &member).expect("it is bound");
+                let after = mark(&before);
+                self.groups.insert(&group, &member, &after);
+                (Holder::Member(group, member), before, after)
+            }
+        };
+        changes.extend(Self::update(before.entry(holder.clone()), after.entry(holder), reason));
+    }
+
+    /// Passes the names of a lease that lingers to its heir, and deletes the lease with the rest.
+    pub(super) fn end_lingering(&mut self, number: u64, at: UnixMillis, events: &mut Events) {
+        let Some((id, Lease { terms: Some(terms), end: Some(end), .. })) =
+            self.leases.numbered(number)
+        else {
+            return;
+        };
+
+        if let Some(heir) = &terms.heir {
+            for key in Vec::from_iter(self.leases.keys(number, None)) {
+                let Key::Name(name) = key else { break };
+                let (owner, grant) = self.names.get(&name).expect("it is bound");
+                let grant = Grant {
+                    lease: None,
+                    token: self.revision + 1,
+                    superseded: None,
+                    changed: self.revision + 1,
+                    since: at,
+                    state: GrantState::Shown,
+                    ..grant
+                };
+                self.grant_name(&name, &inherited_owner(&owner, &id, heir), grant, events);
+            }
+        }
+        self.end_lease_immediately(number, &end.into(), events);
+    }
+}
+
+/// Replaces the lease's id at the beginning of an owner with the heir, or else the whole owner.
+fn inherited_owner(owner: &Owner, lease: &LeaseId, heir: &Owner) -> Owner {
+    let rest = owner.as_str().strip_prefix(lease.as_str()).unwrap_or_default();
+    format!("{heir}{rest}").parse().unwrap_or_else(|_| heir.clone())
+}
