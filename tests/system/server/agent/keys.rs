@@ -63,6 +63,53 @@ fn a_key_keeps_its_bytes_and_flags_and_cas_compares_its_index() {
 }
 
 #[test]
+fn g2_a_key_takes_512_kib_of_any_bytes() {
+    const LEN_MAX: usize = 512 * 1024;
+
+    let (_nodes, agent) = node_and_agent(&[]);
+    for bytes in [&b"x"[..], b"\0", b"\"\\ \n", b"\xff\xfe"] {
+        let value = bytes.repeat(LEN_MAX / bytes.len());
+        let waiting = agent.block("/v1/kv/big/?recurse", "5m");
+        agent.wait_blocking(1);
+        assert_eq!(agent.send("PUT /v1/kv/big/a", "", &value).response().body, "true");
+        for response in [waiting.response(), agent.get("/v1/kv/big/a")] {
+            assert!(response.json()[0]["Value"] == BASE64.encode(&value), "{bytes:?}");
+        }
+    }
+
+    let index = modify_index(&agent, "big/a");
+    assert_error(&agent.call("PUT /v1/kv/big/a", &"x".repeat(LEN_MAX + 1)), 413, "524,288");
+    assert_eq!(agent.get("/v1/kv/big/?keys").json(), json!(["big/a"]));
+    assert!(agent.write(&format!("DELETE /v1/kv/big/a?cas={index}"), ""));
+}
+
+#[test]
+fn a_restart_of_the_agent_changes_no_index_of_unchanged_keys() {
+    let nodes = Nodes::start(1, &[]);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let start =
+        || Agent::start(&[nodes.http_port(0)], &["--registrations", file.to_str().unwrap()]);
+    let indexes = |agent: &Agent| {
+        ["app/a", "app/?recurse", "app/?keys", "absent", "other/?recurse"]
+            .map(|path| index(&agent.get(&format!("/v1/kv/{path}"))))
+    };
+
+    let mut agent = start();
+    for key in ["app/a", "app/b", "other/a", "other/b"] {
+        assert!(agent.write(&format!("PUT /v1/kv/{key}"), "1"));
+    }
+    let before = indexes(&agent);
+    agent.signal(Signal::TERM);
+    agent.child.wait().unwrap();
+
+    at_server(nodes.http_port(0), "DELETE", "cp/names/other%2Fb", &Value::Null);
+    let after = indexes(&start());
+    assert_eq!(before[..4], after[..4]);
+    assert!(after[4] > before[4], "{before:?} {after:?}");
+}
+
+#[test]
 fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);

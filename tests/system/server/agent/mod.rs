@@ -4,8 +4,9 @@
 //! - [`dns`], [`catalog`]: queries that are served from the agent's copy of the registry
 //! - [`copy`]: that copy during server faults
 //! - [`on_demand`], [`costs`]: a copy of only some services, and what an agent costs its servers
-//! - [`keys`], [`sessions`]: requests that are forwarded to the servers
+//! - [`keys`], [`sessions`], [`transactions`]: requests that are forwarded to the servers
 //! - [`registration`], [`registration_faults`], [`probes`]: services that register themselves
+//! - [`critical`]: instances that fail, or whose machine has died
 //! - [`crash_loops`]: services that leave their old ids behind
 //! - [`config_dir`]: services that are defined in files
 //! - [`machine`]: the address, the name and the health of the agent's own node
@@ -20,6 +21,7 @@ mod config_dir;
 mod copy;
 mod costs;
 mod crash_loops;
+mod critical;
 mod dns;
 #[cfg(target_os = "linux")]
 mod floods;
@@ -37,3 +39,4 @@ mod registration_faults;
 pub mod relay;
 mod sessions;
 pub mod support;
+mod transactions;

@@ -269,6 +269,7 @@ fn the_agent_runs_ttl_http_and_tcp_checks() {
         (json!({ "TCP": healthy.address }), "passing"),
         (json!({ "TCP": format!("127.0.0.1:{}", free_port()) }), "critical"),
         (json!({ "TTL": "100ms" }), "critical"),
+        (json!({ "GRPC": healthy.address, "Timeout": "1s" }), "critical"),
     ];
     for (port, (mut check, expected)) in (1..).zip(cases) {
         check["Interval"] = json!(check["TTL"].is_null().then_some("1s"));
@@ -307,7 +308,8 @@ fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
         (json!({ "Meta": { "consul-registration": "x" } }), 400, "reserved"),
         (json!({ "Connect": { "SidecarService": {} } }), 400, "mesh"),
         (json!({ "Check": { "Args": ["true"], "Interval": "1s" } }), 400, "never runs a command"),
-        (json!({ "Check": { "GRPC": "a:1", "Interval": "1s" } }), 400, "\"GRPC\""),
+        (json!({ "Check": { "GRPC": "a", "Interval": "1s" } }), 400, "HOST:PORT"),
+        (json!({ "Check": { "AliasService": "a" } }), 400, "\"AliasService\""),
         (json!({ "Check": { "HTTP": "http://a" } }), 400, "Interval"),
         (json!({ "Check": { "HTTP": "a:80", "Interval": "1s" } }), 400, "expected http://"),
         (json!({ "Tags": ["x".repeat(16_300)] }), 413, "Shorten its tags"),

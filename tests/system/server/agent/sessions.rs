@@ -30,7 +30,8 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
     let nodes = Nodes::start(1, &[]);
     for mode in MODES {
         let [one, other] = [(); 2].map(|()| Agent::start(&[nodes.http_port(0)], &["--mode", mode]));
-        let [first, second] = [&one, &other].map(|agent| create(agent, &json!({ "TTL": "1m" })));
+        let settings = json!({ "TTL": "1m", "LockDelay": "1ms" });
+        let [first, second] = [&one, &other].map(|agent| create(agent, &settings));
         assert!(acquire(&one, &first) && acquire(&other, &first) && !acquire(&other, &second));
         assert!(!other.write(&format!("PUT /v1/kv/lock?release={second}"), ""));
         assert!(other.write("PUT /v1/kv/lock", "locks are advisory"));
@@ -40,7 +41,8 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
         assert_eq!((holder(&one), one.value("lock").unwrap()), (Value::Null, "free".to_owned()));
         assert!(acquire(&other, &second) && !acquire(&one, &first));
         assert!(one.write(&format!("PUT /v1/session/destroy/{second}"), ""));
-        assert!(one.value("lock").is_none() && acquire(&one, &first));
+        assert_eq!(one.value("lock"), (mode == "cp").then(|| second.clone()));
+        assert!(acquire(&one, &first));
 
         // Patroni creates a new session only if it gets exactly these two responses.
         assert_error(&other.call(&format!("PUT /v1/session/renew/{second}"), ""), 404, "not found");
@@ -55,7 +57,7 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
 }
 
 #[test]
-fn a_session_is_a_lease_of_twice_its_ttl_and_its_lock_delay_that_only_a_server_renews() {
+fn a_session_is_a_lease_of_twice_its_ttl_that_only_a_server_renews() {
     let (mut nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     let lease = |session: &str| {
@@ -74,7 +76,7 @@ fn a_session_is_a_lease_of_twice_its_ttl_and_its_lock_delay_that_only_a_server_r
         [patroni, json!({ "TTL": "1m" })].map(|settings| create(&agent, &settings));
     assert_eq!(
         (&lease(&short)["ttl_ms"], &lease(&usual)["ttl_ms"]),
-        (&json!(20_001), &json!(135_000))
+        (&json!(20_000), &json!(120_000))
     );
     let info = &agent.get(&format!("/v1/session/info/{short}")).json()[0];
     assert_eq!(
@@ -82,11 +84,11 @@ fn a_session_is_a_lease_of_twice_its_ttl_and_its_lock_delay_that_only_a_server_r
         json!(["10s", 1_000_000, "delete"])
     );
 
-    until("a second of the lease has passed", || left(&usual) < 134_000);
+    until("a second of the lease has passed", || left(&usual) < 119_000);
     let renew = format!("PUT /v1/session/renew/{usual}");
     let began = Instant::now();
     assert_eq!(agent.call(&renew, "").json()[0]["ID"], usual);
-    assert!(left(&usual) + began.elapsed().as_millis() as u64 >= 134_900);
+    assert!(left(&usual) + began.elapsed().as_millis() as u64 >= 119_900);
     nodes.kill(0);
     assert_error(&agent.call(&renew, ""), 500, "");
 }
@@ -103,13 +105,8 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     assert_eq!(lost.status, 200, "the key is still there");
     assert_eq!(lost.json()[0].get("Session"), None);
     assert!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());
-    // The key looks unlocked, but a value written now would be deleted when the delay ends.
-    for call in [
-        "PUT /v1/kv/lock".to_owned(),
-        format!("PUT /v1/kv/lock?cas={}", lost.json()[0]["ModifyIndex"]),
-    ] {
-        assert_error(&agent.call(&call, "lost"), 500, "not applied");
-    }
+    assert_eq!(agent.value("lock").unwrap(), lapsing);
+    assert!(agent.write("PUT /v1/kv/lock", "locks are advisory") && !acquire(&agent, &next));
     assert_error(&agent.call(&format!("PUT /v1/session/renew/{lapsing}"), ""), 404, "not found");
     assert_error(
         &agent.call(&format!("PUT /v1/kv/lock?acquire={lapsing}"), ""),
@@ -122,19 +119,39 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
 }
 
 #[test]
-fn a_session_may_last_a_day_and_a_value_that_it_endangers_is_logged() {
-    let (_nodes, agent) = node_and_agent(&[]);
-    for (key, value, behavior) in
-        [("empty", "", "release"), ("result", "1", "delete"), ("cursor", "1", "release")]
-    {
-        let session = create(&agent, &json!({ "TTL": "24h", "Behavior": behavior }));
-        assert!(agent.write(&format!("PUT /v1/kv/{key}"), value));
-        assert!(agent.write(&format!("PUT /v1/kv/{key}?acquire={session}"), "2"));
-        assert_eq!(
-            agent.call(&format!("PUT /v1/session/renew/{session}"), "").json()[0]["TTL"],
-            "86400s"
+fn g4_a_destroyed_session_blocks_its_locks_and_then_its_behavior_decides() {
+    let (mut nodes, agent) = node_and_agent(&[]);
+    let next = create(&agent, &json!({ "TTL": "1m" }));
+    let began = Instant::now();
+    let sessions = ["release", "delete"].map(|behavior| {
+        let settings = json!({ "TTL": "24h", "LockDelay": "3s", "Behavior": behavior });
+        let session = create(&agent, &settings);
+        assert!(agent.write(&format!("PUT /v1/kv/{behavior}?acquire={session}&flags=7"), "42"));
+        assert!(agent.write(&format!("PUT /v1/session/destroy/{session}"), ""));
+        assert!(!agent.write(&format!("PUT /v1/kv/{behavior}?acquire={next}"), ""));
+        session
+    });
+    assert_eq!((agent.value("release").as_deref(), agent.value("delete")), (Some("42"), None));
+
+    // A new leader starts all timers again, which must not revive a session.
+    nodes.kill(0);
+    nodes.restart(0);
+    until("the server is back", || agent.get("/v1/kv/release").status == 200);
+    for session in &sessions {
+        assert_error(
+            &agent.call(&format!("PUT /v1/session/renew/{session}"), ""),
+            404,
+            "not found",
         );
     }
-    until("it is logged", || agent.log().contains("has locked the key \"cursor\""));
-    assert_eq!(agent.log().matches("has locked the key").count(), 1);
+
+    until("the delay is over", || agent.write(&format!("PUT /v1/kv/delete?acquire={next}"), ""));
+    assert!(began.elapsed() >= Duration::from_secs(3), "{:?}", began.elapsed());
+    let path = "cp/names/release";
+    until("it has no lease", || {
+        at_server(nodes.http_port(0), "GET", path, &Value::Null)["lease"].is_null()
+    });
+    let kept = &agent.get("/v1/kv/release").json()[0];
+    assert_eq!(json!([kept["Value"], kept["Flags"], kept["Session"]]), json!(["NDI=", 7, null]));
+    assert!(agent.write(&format!("PUT /v1/kv/release?acquire={next}"), "43"));
 }

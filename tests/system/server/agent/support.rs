@@ -160,7 +160,7 @@ impl Agent {
         (response.status == 200).then_some(response.body)
     }
 
-    /// Returns the members that the catalog lists for a service, or the error message of a 500.
+    /// Returns the [`member_ids`] of a service, or the error message of a 500.
     #[track_caller]
     pub fn members(&self, service: &str) -> Result<Vec<String>, String> {
         let response = self.get(&format!("/v1/health/service/{service}"));
@@ -267,13 +267,15 @@ pub fn index(response: &HttpResponse) -> u64 {
         .unwrap()
 }
 
-/// Returns the members in a response from `health/service`.
+/// Returns the instances in a response from `health/service` that have no critical check.
 pub fn member_ids(response: &HttpResponse) -> Vec<String> {
+    let is_critical = |check: &Value| check["Status"] == "critical";
     response
         .json()
         .as_array()
         .unwrap()
         .iter()
+        .filter(|it| !it["Checks"].as_array().unwrap().iter().any(is_critical))
         .map(|it| it["Service"]["ID"].as_str().unwrap().to_owned())
         .collect()
 }

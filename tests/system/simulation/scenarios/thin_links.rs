@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::NodeId;
+use quorate_api::{LARGE_META_LEN_MAX, NodeId};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -114,14 +114,7 @@ fn c17_another_tenant_gets_its_free_names_beside_a_flood_of_batches() {
             let flood = flood.start(&nodes);
             sleep(RAMP_TIME).await;
 
-            let results = join_all((0..NAMES).map(async |number| {
-                sleep(Duration::from_millis(75 * number)).await;
-                let began = Instant::now();
-                let path = format!("/v1/cp/names/free-{number}");
-                let body = r#"{"owner":"a","ttl_ms":10000}"#;
-                (nodes.call(number % size + 1, "PUT", &path, body).await.status, began.elapsed())
-            }))
-            .await;
+            let results = acquire_free_names(&nodes, NAMES).await;
             let granted = results.iter().filter(|(status, _)| *status == 201).count() as u64;
             let slowest = results.iter().map(|(_, time)| *time).max().unwrap();
             let batches = flood.stop();
@@ -131,6 +124,55 @@ fn c17_another_tenant_gets_its_free_names_beside_a_flood_of_batches() {
             assert!(batches >= 8, "the flood has only written {batches} batches");
         });
     }
+}
+
+#[test]
+fn c17_another_tenant_gets_its_free_names_beside_a_flood_of_single_writes_from_afar() {
+    const NAMES: u64 = 40;
+
+    let largest = |version: usize| {
+        let text = version.to_string().repeat(LARGE_META_LEN_MAX - 20);
+        json!({"owner": "a", "meta": {"text": text}}).to_string()
+    };
+    for (target, bodies, clients) in [
+        ("PUT /v1/cp/groups/large/members/one", Vec::from_iter((0..7).map(large_join)), 150),
+        ("PUT /v1/cp/names/large", Vec::from_iter((0..3).map(largest)), 9),
+    ] {
+        simulated(async |simulation, test| {
+            let nodes = start_servers(&simulation, &test, 3).await;
+            nodes.change_peer_routes(|route| route.delay_ms = 35);
+            let flood = Flood {
+                target: target.to_owned(),
+                bodies: bodies.clone(),
+                servers: (1..=3).cycle().take(clients).collect(),
+                pause: POLL_PERIOD,
+            };
+            let flood = flood.start(&nodes);
+            sleep(RAMP_TIME).await;
+
+            let results = acquire_free_names(&nodes, NAMES).await;
+            let granted = results.iter().filter(|(status, _)| *status == 201).count() as u64;
+            let slowest = results.iter().map(|(_, time)| *time).max().unwrap();
+            let writes = flood.stop();
+
+            println!("{target}: {granted} names within {slowest:?}, and {writes} writes");
+            assert!(granted >= NAMES * 95 / 100, "{target}: {results:?}");
+            assert!(writes >= 8, "the flood has only made {writes} writes");
+        });
+    }
+}
+
+/// Registers names with `ttl_ms` at all servers in turn, and returns each status and time.
+async fn acquire_free_names(nodes: &Nodes, count: u64) -> Vec<(u16, Duration)> {
+    join_all((0..count).map(async |number| {
+        sleep(Duration::from_millis(75 * number)).await;
+        let began = Instant::now();
+        let server = number % nodes.nodes.len() as u64 + 1;
+        let path = format!("/v1/cp/names/free-{number}");
+        let body = r#"{"owner":"a","ttl_ms":10000}"#;
+        (nodes.call(server, "PUT", &path, body).await.status, began.elapsed())
+    }))
+    .await
 }
 
 /// Joins a group at one server, and returns the time until all servers list the member.

@@ -1,0 +1,85 @@
+//! Instances that fail, or whose machine has died, as other machines see them (protocol G6).
+
+use hickory_proto::rr::RecordType;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use test_support::nodes::Nodes;
+use test_support::{temporary, until};
+
+use super::support::{Agent, at_server, node_and_agent, web};
+
+/// Waits until `health/state/critical` lists exactly these checks.
+#[track_caller]
+fn wait_critical(agent: &Agent, ids: &[&str]) {
+    until(&format!("{ids:?} are critical"), || {
+        let checks = agent.get("/v1/health/state/critical").json();
+        checks.as_array().unwrap().iter().map(|check| &check["CheckID"]).eq(ids)
+    });
+}
+
+/// Asserts that `web` has one instance, which is listed, but gets no traffic.
+#[track_caller]
+fn assert_listed_without_traffic(agent: &Agent, port: u16) {
+    for (path, len) in
+        [("health/service/web", 1), ("catalog/service/web", 1), ("health/service/web?passing", 0)]
+    {
+        assert_eq!(
+            agent.get(&format!("/v1/{path}")).json().as_array().unwrap().len(),
+            len,
+            "{path}"
+        );
+    }
+    assert!(agent.get("/v1/catalog/services").json()["web"].is_array());
+    for kind in [RecordType::A, RecordType::SRV] {
+        assert!(agent.ask("web.service.quorate", kind).answers.is_empty());
+    }
+    assert_eq!(at_server(port, "GET", "cp/groups/web/members", &Value::Null)["members"], json!([]));
+}
+
+#[test]
+fn g6_a_failing_instance_is_listed_as_critical_on_other_machines() {
+    let (nodes, agent) = node_and_agent(&["--node-name", "n1"]);
+    let port = nodes.http_port(0);
+    agent.put("service/register", &web("a", 80, json!({ "Check": { "TTL": "1h" } })));
+
+    for catalog in ["full", "on-demand"] {
+        let observer = Agent::start(&[port], &["--node-name", "n2", "--catalog", catalog]);
+        observer.wait_current(true);
+        until("it is listed", || observer.get("/v1/catalog/service/web").json()[0].is_object());
+        assert_listed_without_traffic(&observer, port);
+        wait_critical(&observer, &["service:a"]);
+
+        agent.put("check/pass/service:a", &Value::Null);
+        observer.wait_members("web?passing", &["a"]);
+        wait_critical(&observer, &[]);
+        agent.put("check/fail/service:a", &Value::Null);
+        wait_critical(&observer, &["service:a"]);
+        assert_listed_without_traffic(&observer, port);
+    }
+}
+
+#[test]
+fn g6_the_instances_of_a_dead_machine_are_critical_and_those_of_a_stopped_agent_leave() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let flags = ["--node-name", "dies", "--registrations", file.to_str().unwrap()];
+    let observer = Agent::start(&[port], &["--node-name", "observer"]);
+    let dying = Agent::start(&[port], &flags);
+    let stopping = Agent::start(&[port], &["--node-name", "stops"]);
+    dying.put("service/register", &web("a", 80, json!({})));
+    stopping.put("service/register", &web("b", 81, json!({})));
+    observer.wait_members("web", &["a", "b"]);
+
+    dying.signal(Signal::KILL);
+    stopping.signal(Signal::TERM);
+    observer.wait_members("web", &[]);
+    wait_critical(&observer, &["serfHealth"]);
+    assert_listed_without_traffic(&observer, port);
+
+    drop(dying);
+    let _restarted = Agent::start(&[port], &flags);
+    observer.wait_members("web?passing", &["a"]);
+    wait_critical(&observer, &[]);
+}
