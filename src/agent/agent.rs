@@ -110,7 +110,7 @@ impl Agent {
     }
 
     /// Returns a future that prepares a running agent for an orderly stop, within a second. Unless
-    /// the agent returns in time, its services then leave the catalog, instead of becoming critical.
+    /// the agent returns in time, its services then leave the catalog, and do not become critical.
     pub fn prepare_stop(&self) -> impl Future<Output = ()> + use<> {
         let stopping = self.stopping.clone();
         async move {

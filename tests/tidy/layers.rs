@@ -35,6 +35,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "budget",
             "config",
             "index",
+            "private_file",
             "listener",
             "metrics",
             "health",
@@ -354,7 +355,7 @@ fn only_quorate_input_reads_the_files_of_users() {
     const EXEMPT: &str = "input/ process/ agent/dns/system_resolver agent/health/hosts \
         agent/registrations/file server/env/ server/metrics/exposition server/node/memory \
         referee/systems/clock referee/systems/damage referee/systems/leftovers \
-        referee/systems/process";
+        referee/systems/process agent/consul/last_reads";
 
     let mut found = Vec::new();
     for source in product_sources("src") {

@@ -116,7 +116,7 @@ impl CatalogMember {
         self.standing == Standing::Shown && self.summaries.iter().any(|it| it.serves(tags))
     }
 
-    /// Returns whether the catalog would show the same if the member had this metadata and standing.
+    /// Returns whether the catalog would show the same with this metadata and standing.
     pub fn is_described_by(&self, meta: &Meta, standing: Standing) -> bool {
         self.standing == standing && (self.meta == *meta || self.instances() == self.expand(meta))
     }

@@ -3,8 +3,8 @@
 //! A client creates a session, renews it regularly, and locks keys with it. The agent stores no
 //! session state, and never renews a session on its own.
 //!
-//! After a session has ended, Consul blocks its locks for a *lock delay*, so that the old holder can
-//! stop. For a TTL of 10 s and a lock delay of 15 s, without renewals:
+//! After a session has ended, Consul blocks its locks for a *lock delay*, so that the old holder
+//! can stop. For a TTL of 10 s and a lock delay of 15 s, without renewals:
 //!
 //! ```text
 //!  0 s to 20 s   the session can be renewed (Consul allows twice the TTL)

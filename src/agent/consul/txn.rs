@@ -172,7 +172,8 @@ impl OperationBody {
             (verb, _) => {
                 return Err(ApiError::bad(format!(
                     "unknown KV verb {verb:?}: use set, cas, lock, unlock, get, get-tree, \
-                     check-index, check-session, check-not-exists, delete, delete-tree or delete-cas"
+                     check-index, check-session, check-not-exists, delete, delete-tree or \
+                     delete-cas"
                 )));
             }
         };
@@ -415,7 +416,7 @@ impl Attempt {
         Ok(actions)
     }
 
-    /// Makes the attempt take effect, and completes its results. Returns false if a key has changed.
+    /// Applies the attempt, and completes its results. Returns false if a key has changed.
     async fn commit(
         &mut self,
         api: &ConsulApi,

@@ -219,7 +219,7 @@ struct MemberPublisher<'a> {
 
 struct JoinedMember {
     granted: GrantedEntry,
-    /// The member in the registry. It is unknown after a failed update, which may have been applied.
+    /// The member in the registry. It is `None` after a failed update, whose outcome is unknown.
     listing: Option<(Meta, Standing)>,
 }
 

@@ -42,7 +42,7 @@ pub struct Entry {
     /// The time of the registration, by that node's clock.
     pub since: UnixMillis,
     /// True if ordinary reads omit the entry. In `ap`, this node has not heard from any node that
-    /// keeps the entry's lease alive. In `cp`, it is a member that has joined as hidden, or lingers.
+    /// keeps the entry's lease alive. In `cp`, it is a member that joined as hidden, or lingers.
     pub hidden: bool,
     /// `cp`: true if the entry's lease has ended, and only [lingers](crate::LeaseTerms).
     pub lingering: bool,

@@ -425,9 +425,7 @@ fn compact_json(what: &'static str, json: &str) -> Result<String, IdentError> {
                      (30 with an exponent): send it as a string",
                 );
             }
-            '"' if lexeme.contains("\\u") && serde_json::from_str::<String>(lexeme).is_err() => {
-                return reject(UNREADABLE);
-            }
+            '"' if !is_readable_string(lexeme, after) => return reject(UNREADABLE),
             _ => {}
         }
 
@@ -435,6 +433,18 @@ fn compact_json(what: &'static str, json: &str) -> Result<String, IdentError> {
         rest = after.trim_ascii_start();
     }
     Ok(compact)
+}
+
+/// Returns whether a JSON string has no unpaired surrogate, and is not the key that serde_json
+/// reserves for itself. `after` is the text that follows the string.
+fn is_readable_string(lexeme: &str, after: &str) -> bool {
+    const RESERVED_KEY: &str = "$serde_json::private::RawValue";
+
+    if !lexeme.contains("\\u") && !lexeme.starts_with("\"$") {
+        return true;
+    }
+    serde_json::from_str::<String>(lexeme)
+        .is_ok_and(|text| text != RESERVED_KEY || !after.trim_ascii_start().starts_with(':'))
 }
 
 /// Returns the length of the string, number or single character at the beginning of a JSON text.

@@ -35,8 +35,8 @@ pub const LINGERING_ENTRIES_MAX: u64 = 10_000;
 
 /// `cp`: what becomes of a lease's entries once it has expired or was revoked (protocol C24).
 ///
-/// The lease first *lingers*: it takes no keep-alive or entry, its names stay taken, and its members
-/// are hidden. Then its names pass to the heir, and all other entries are deleted.
+/// The lease first *lingers*: it takes no keep-alive or entry, its names stay taken, and its
+/// members are hidden. Then its names pass to the heir, and all other entries are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
     /// The least time for which the lease lingers, up to [`TTL_MS_MAX`].

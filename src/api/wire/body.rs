@@ -75,8 +75,8 @@ pub struct EntryBody<'a> {
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
     pub joined_at: Option<UnixMillis>,
     /// True if ordinary reads omit the entry. In `ap`, this server has not heard from any server
-    /// that keeps the entry's lease alive, for longer than the TTL. In `cp`, it is a member that has
-    /// joined as hidden, or whose lease lingers.
+    /// that keeps the entry's lease alive, for longer than the TTL. In `cp`, it is a member that
+    /// has joined as hidden, or whose lease lingers.
     #[serde(default, skip_serializing_if = "is_false")]
     pub hidden: bool,
     /// `cp`: true if the entry's lease has ended, and only lingers.

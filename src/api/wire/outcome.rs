@@ -1,4 +1,4 @@
-//! Maps the registry's outcomes and rejections to the statuses and codes of [`status`](super::status).
+//! Maps outcomes and rejections to the statuses and codes of [`status`](super::status).
 
 use super::error::DecodeError;
 use super::status::Code;

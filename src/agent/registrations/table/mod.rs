@@ -2,8 +2,8 @@
 //! table does no I/O.
 //!
 //! Each *row* is a service with its checks, or one check of the whole machine (in Consul's terms,
-//! of the *node*). A service is *published* as a member of its group. While one of its own checks or
-//! of the machine's checks is critical, that member is hidden in `cp`, and absent in `ap`.
+//! of the *node*). A service is *published* as a member of its group. While one of its own checks
+//! or of the machine's checks is critical, that member is hidden in `cp`, and absent in `ap`.
 //!
 //! Only a server can tell whether an access token may register a service, so a row is in one of
 //! three states:

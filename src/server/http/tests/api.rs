@@ -83,10 +83,19 @@ async fn oversized_input_is_rejected() {
     let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
     assert_eq!((response.status, response.code().as_str()), (400, "malformed"));
 
-    // The metadata has at most 16 KiB, including its keys and punctuation.
-    let body = format!(r#"{{"owner":"x","meta":{{"m":"{}"}}}}"#, "m".repeat(16 * 1024));
-    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
-    assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
+    // The limit of metadata includes its keys and punctuation, but not its white space.
+    for (path, owner, kib) in [
+        ("/v1/cp/names/large", r#""owner":"x","#, 700),
+        ("/v1/ap/names/large", r#""owner":"x","#, 16),
+        ("/v1/cp/groups/g/members/large", "", 16),
+    ] {
+        for (excess, status) in [(1, 413), (0, 201)] {
+            let text = "m".repeat(kib * 1024 - r#"{"m":""}"#.len() + excess);
+            let body = format!(r#"{{{owner}"meta":{{ "m": "{text}" }}}}"#);
+            let response = raw::send(server.addr, "PUT", path, &[], body.as_bytes()).await;
+            assert_eq!(response.status, status, "{path}");
+        }
+    }
 
     // A body has at most 1 MiB, even if it is mostly white space.
     let body = format!(r#"{{"owner":"x"{}}}"#, " ".repeat(1 << 20));

@@ -306,7 +306,8 @@ async fn routes() -> Vec<SampleRequest> {
                 continue;
             }
 
-            let modes: &[&str] = if path.contains("{mode}") { &["cp", "ap"] } else { &["cp"] };
+            let has_modes = path.contains("{mode}") && !path.ends_with("/history");
+            let modes: &[&str] = if has_modes { &["cp", "ap"] } else { &["cp"] };
             for mode in modes {
                 let url = sample_url(path, mode);
                 routes.push(SampleRequest { method: method.clone(), path: path.clone(), url });

@@ -73,7 +73,7 @@ async fn c6_a_write_is_retryable_after_unknown_only_if_a_late_attempt_is_harmles
         ("POST", "cp/batch", leased_batch, [false, true]),
         ("POST", "cp/batch", batch, [false, false]),
         ("POST", "cp/leases", r#"{"ttl_ms":5000}"#, [true, true]),
-        ("POST", "cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#, [false, false]),
+        ("POST", "cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#, [false, true]),
         ("DELETE", "cp/leases/l", "", [false, true]),
     ] {
         for (headers, expected) in [&[][..], &[("Quorate-Epoch", "l 1 0")]].iter().zip(expected) {
