@@ -7,25 +7,32 @@ The lines of calls.txt:
     AWAIT PATH PATTERN       Repeats a GET until its body matches the regular expression.
     REGISTER BODY            Short for `PUT agent/service/register BODY`.
     JOIN GROUP MEMBER META   Adds an instance, in each system's own way. LEAVE removes one.
+    SLEEP SECONDS            Lets a lock delay pass.
     DIG NAME TYPE [OPTION]   A DNS query.
 
 A line may end with one of these:
 
     > name                   Sets `$name` to the new session's id, or else to the response's index.
     ! STATUS Difference      A known difference from Consul. The agent responds with STATUS.
+    !ap STATUS Difference    The same, but only in `ap`. In `cp`, the agent responds as Consul does.
+
+A line that begins with `cp:` is sent only if the agent is in `cp`.
 """
 
+import contextlib
 import json
 import re
 import threading
 import time
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from string import Template
+from urllib.parse import urlsplit
 
-from harness import dig, http, until
+from harness import Response, dig, http, until
 
 Step = namedtuple("Step", "number verb rest variable status difference")
 
@@ -34,16 +41,27 @@ NODE = "reference"
 # Seconds allowed for a blocking query to reach the agent. A query that arrives later gets the same
 # response, but does not test blocking.
 ARRIVAL = 0.3
+# A body above this length may be rejected before it has been sent completely.
+LARGE_BODY_LEN = 16_000
 HEADERS = ["Content-Type", "X-Consul-KnownLeader"]
 # Maps whose keys are data or describe Consul's internals. No client can rely on a particular key.
 FREE_FORM = re.compile(r"\.(DebugConfig|Stats|(Node|Service)?Meta|Member\.Tags)$")
-LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\w+) (.+))?")
+LINE = re.compile(r"(cp: )?(\w+) *(.*?) *(?:> (\w+)|!(ap)? (\w+) (.+))?")
 
 
-def script():
+def script(mode):
+    """Returns the steps for an agent in this mode."""
+    steps = []
     lines = Path(__file__).with_name("calls.txt").read_text().splitlines()
-    numbered = [(number, line) for number, line in enumerate(lines, 1) if line[:1] not in "#"]
-    return [Step(number, *LINE.fullmatch(line).groups()) for number, line in numbered]
+    for number, line in enumerate(lines, 1):
+        if line[:1] in "#":
+            continue
+        only_cp, verb, rest, variable, only_ap, status, difference = LINE.fullmatch(line).groups()
+        if only_ap and mode != "ap":
+            status = difference = None
+        if mode == "cp" or not only_cp:
+            steps.append(Step(number, verb, rest, variable, status, difference))
+    return steps
 
 
 def missing_fields(expected, got, path=""):
@@ -90,6 +108,9 @@ class Player:
         box.callback(web.shutdown)
         self._variables["web"] = f"127.0.0.1:{web.server_port}"
         self._variables["closed"] = f"127.0.0.1:{box.port()}"
+        # The Base64 of a large value, and the most operations that a transaction may have.
+        self._variables["large"] = "eHh4" * 100_000
+        self._variables["most"] = ",".join(['{"KV":{"Verb":"set","Key":"txn/most"}}'] * 64)
         self._sessions = {}
         self._indexes = {}
         self._background = box.enter_context(ThreadPoolExecutor(1))
@@ -110,6 +131,9 @@ class Player:
                 self._started = self._background.submit(self._http, "GET", rest)
                 time.sleep(ARRIVAL)
                 return {}
+            case "SLEEP":
+                time.sleep(float(rest))
+                return {}
             case "FINISH":
                 return self._fields(step, *self._started.result())
             case "JOIN" | "LEAVE":
@@ -125,7 +149,8 @@ class Player:
         text, times = re.fullmatch(r"(.*?)(?:\*(\d+))?", body).groups()
         body = text.encode().decode("unicode_escape").encode("latin-1") * int(times or 1)
         began = time.monotonic()
-        response = http(f"{self.system.url}/v1/{path}", method, body or None)
+        send = _send_large if len(body) > LARGE_BODY_LEN else http
+        response = send(f"{self.system.url}/v1/{path}", method, body or None)
         return path, response, time.monotonic() - began
 
     def _await(self, step, path, pattern):
@@ -162,6 +187,10 @@ class Player:
             fields["has an index"] = int(index or 0) > 0
         if response.status == 301:
             return {**fields, "Location": response.headers["Location"]}
+        if path.startswith("txn") and response.status == 409:
+            body = json.loads(response.body)
+            failed = [error["OpIndex"] for error in body["Errors"]]
+            return {**fields, "failed operations": failed, "results": body["Results"]}
         # The status of these responses is the health of a service.
         if response.status != 200 and not path.startswith("agent/health/"):
             # Patroni depends on this error text. Other error texts are not compared.
@@ -175,6 +204,10 @@ class Player:
             if "recurse" not in path:
                 fields["index is ModifyIndex"] = index == str(body[0]["ModifyIndex"])
             body = [self._count_indexes(entry) for entry in body]
+        elif path.startswith("txn"):
+            for result in body["Results"] or []:
+                if "KV" in result:
+                    self._count_indexes(result["KV"])
         elif re.match(r"catalog/(services|nodes)|health/state", path):
             body = _without_servers(body)
         elif path.startswith("catalog/node/") and body:
@@ -230,6 +263,16 @@ class AgentPlayer(Player):
         member = member.replace("[", "%5B").replace("]", "%5D")
         response = http(f"{self._registry}/groups/{group}/members/{member}", method, body)
         assert response.status < 300, response
+
+
+def _send_large(url, method, body):
+    """Returns the response even if the server has hung up without reading the body."""
+    parts = urlsplit(url)
+    with contextlib.closing(HTTPConnection(parts.netloc, timeout=30)) as connection:
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+            connection.request(method, url.split(parts.netloc, 1)[1], body)
+        response = connection.getresponse()
+        return Response(response.status, response.headers, response.read())
 
 
 def _host_and_port(member):

@@ -20,6 +20,7 @@ from harness import (
     ProgramTest,
     Service,
     doc_block,
+    http,
     program,
     run_console_block,
     throughout,
@@ -93,6 +94,20 @@ class Clients(ProgramTest):
         source = doc_block("python", "import consul", {8500: self.agent.port})
         output = self.box.run(sys.executable, "-c", source).stdout
         self.assertEqual(output.splitlines(), re.findall("# prints: (.*)", source))
+
+    def test_the_documented_transaction_writes_only_while_its_session_holds_the_lock(self):
+        client = consul.Consul(port=self.agent.port)
+        session = client.session.create(ttl=600)
+        page = "docs/guides/coming-from-consul.md"
+        body = doc_block("json", "check-session", {"SESSION": session}, page).encode()
+        self.assertTrue(client.kv.put("import/lock", "", acquire=session))
+        self.assertEqual(http(f"{self.agent.url}/v1/txn", "PUT", body).status, 200)
+        self.assertEqual(client.kv.get("import/progress")[1]["Value"], b"42")
+
+        client.session.destroy(session)
+        client.kv.put("import/progress", "43")
+        self.assertEqual(http(f"{self.agent.url}/v1/txn", "PUT", body).status, 409)
+        self.assertEqual(client.kv.get("import/progress")[1]["Value"], b"43")
 
     def test_py_consul_waits_for_a_service_and_for_a_session_to_expire(self):
         client = consul.Consul(port=self.agent.port)
@@ -229,7 +244,7 @@ FIELDS = [
     ("Facts about the agent", "agent/self", r"^\.(?!(Config\.(Datacenter|NodeName)|Member\.Addr)$)"),
     ("Facts about the agent", "status/leader", r"^$"),
     ("Facts about the agent", "status/peers", r"^\.\d$"),
-    ("CreateIndex and LockIndex", "kv/", r"\.(CreateIndex|LockIndex)$"),
+    ("CreateIndex and LockIndex", "kv/|txn", r"\.(CreateIndex|LockIndex)$"),
     ("Type of a raw value", r"kv/[^&]*\?raw", r"^Content-Type$"),
     ("Fields of a session", "session/", r"\.(Name|TTL|\w+Checks(\.0)?|\w+Index)$"),
     ("Fields of the catalog", "catalog/|health/", r"\.(CreateIndex|ModifyIndex)$"),
@@ -245,9 +260,15 @@ FIELDS = [
 class ComparedWithConsul(ProgramTest):
     def test_the_docs_name_exactly_the_differences_that_the_script_allows(self):
         page = (ROOT / "docs/guides/coming-from-consul.md").read_text()
-        section = page.split("## Differences in responses")[1].split("\n## ")[0]
-        allowed = {step.difference for step in calls.script()} | {name for name, *_ in FIELDS}
-        self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})
+
+        def rows(heading):
+            section = page.split(heading)[1].split("\n## ")[0]
+            return set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M))
+
+        in_cp, in_ap = ({step.difference for step in calls.script(mode)} for mode in ["cp", "ap"])
+        allowed = in_cp | {name for name, *_ in FIELDS}
+        self.assertEqual(rows("## Differences in responses"), allowed - {None})
+        self.assertEqual(rows("### In `ap`"), in_ap - in_cp)
 
     def test_a_missing_field_or_another_type_is_detected(self):
         node = {"TaggedAddresses": {"wan": "a"}, "Meta": {"free": ""}, "Tags": None, "Port": 1}
@@ -271,7 +292,7 @@ class ComparedWithConsul(ProgramTest):
         ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")
         theirs = calls.ConsulPlayer(self.box, Consul(self.box, ["-node", calls.NODE]))
         wrong, unused = [], set(FIELDS)
-        for step in calls.script():
+        for step in calls.script(mode):
             expected, got = theirs.play(step), ours.play(step)
             fields = {*expected, *got}
             different = {key for key in fields if expected.get(key, ...) != got.get(key, ...)}

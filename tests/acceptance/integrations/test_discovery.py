@@ -1,6 +1,7 @@
 """Programs that find services through the agent, with the documented configurations."""
 
 import shlex
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
@@ -93,13 +94,18 @@ class Discovery:
         throughout(30, route_to_all)
         self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
 
-    def test_prometheus_scrapes_the_members_with_their_metadata_and_alerts_when_one_vanishes(self):
+    def start_prometheus(self):
+        """Returns the address of a Prometheus with the documented configuration."""
         address = f"127.0.0.1:{self.box.port()}"
         config = doc_block("yaml", "consul_sd_configs", {8500: self.agent.port})
         config += doc_block("yaml", "rule_files") + "global: {evaluation_interval: 1s}\n"
         self.box.write("target-alerts.yaml", (ROOT / "deploy/target-alerts.yaml").read_text())
         path = self.box.write("prometheus.yaml", config)
         self.box.start("prometheus", "--config.file", path, "--web.listen-address", address)
+        return address
+
+    def test_prometheus_scrapes_the_members_with_their_metadata_and_alerts_when_one_vanishes(self):
+        address = self.start_prometheus()
 
         def scraped():
             response = http(f"http://{address}/api/v1/targets").json()
@@ -166,6 +172,55 @@ class Discovery:
 
 class InCp(Discovery, ProgramTest):
     mode = "cp"
+
+    def test_up_is_0_for_a_failed_service_and_a_dead_machine_which_get_no_traffic(self):
+        prometheus = self.start_prometheus()
+        machines, servers, addresses = {}, {}, {}
+        for name, host in [("failed", "127.0.0.4"), ("dead", "127.0.0.5")]:
+            machines[name] = Agent(self.box, "cp", self.cluster.urls, ["--node-name", name])
+            port = self.box.port()
+            addresses[name] = f"{host}:{port}"
+            # The empty file is a valid list of metrics.
+            self.box.write("metrics", "")
+            servers[name] = self.box.start(sys.executable, "-m", "http.server", "-b", host, port)
+            check = {"TCP": addresses[name], "Interval": "1s"}
+            service = {"Name": "web", "Address": host, "Port": port, "Check": check}
+            http(f"{machines[name].url}/v1/agent/service/register", "PUT", service)
+
+        def instances(expression):
+            response = http(f"http://{prometheus}/api/v1/query?query={quote(expression)}").json()
+            results = response["data"]["result"] if response else []
+            return {each["metric"]["instance"] for each in results}
+
+        def critical():
+            checks = http(f"{self.agent.url}/v1/health/state/critical").json()
+            return {(check["Node"], check["CheckID"]) for check in checks}
+
+        def assert_no_traffic():
+            passing = http(f"{self.agent.url}/v1/health/service/web?passing").json()
+            listed = {"{Address}:{Port}".format(**each["Service"]) for each in passing}
+            self.assertEqual(listed, self.addresses())
+            hosts = set(self.dig("web.service.quorate", "A")[1])
+            self.assertEqual(hosts, {"127.0.0.1", "127.0.0.2"})
+            self.assertEqual(len(self.dig("web.service.quorate", "SRV")[1]), 3)
+
+        down = set(addresses.values())
+        until("all are up", lambda: instances("up == 1") == self.addresses() | down)
+        until("all get traffic", lambda: len(self.dig("web.service.quorate", "SRV")[1]) == 5)
+        for process in [servers["failed"], servers["dead"], machines["dead"].process]:
+            process.kill()
+        expected = {("failed", "service:web"), ("dead", "serfHealth")}
+        until("both are critical", lambda: critical() == expected)
+        assert_no_traffic()
+        until("both are down", lambda: instances("up == 0") == down)
+
+        # A target that has vanished would leave `up` after Prometheus's next refresh.
+        def assert_still_down():
+            assert_no_traffic()
+            self.assertEqual(instances("up == 0"), down)
+
+        throughout(25, assert_still_down, period=1)
+        self.assertEqual(critical(), expected)
 
 
 class InAp(Discovery, ProgramTest):

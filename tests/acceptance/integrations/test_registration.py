@@ -32,6 +32,7 @@ from sites import Database
 BEYOND_LEASE = 13
 # Seconds from the start of the servers until they have to list every service again.
 LISTED_AGAIN = 15
+ROUTE_OF_FAILED_API = r"upstream api {\s+server 127.0.0.1:1 down;\s+}"
 
 
 class Registration:
@@ -112,20 +113,23 @@ class Registration:
         self.assert_no_gap(group, lambda: None)
         self.assertEqual(self.resolve(group), set(addresses))
 
-    def test_a_template_keeps_a_failed_service_only_if_it_names_it(self):
+    def render_until_api_fails(self, template):
+        """Renders a template, and fails the service `api`. Returns the function of the result."""
         local = f"{self.agents[0].url}/v1/agent"
         for name, port in [("web", 8000), ("api", 8001)]:
             service = {"Name": name, "Port": port, "Check": {"TTL": "1h", "Status": "passing"}}
             http(f"{local}/service/register", "PUT", service)
-        documented = doc_block("gotemplate", "upstream", page=PAGE)
-        all_services = "{{ range services }}# listed: {{ .Name }}\n{{ end }}"
-        rendered = Nomad(self.box, self.observer).render(documented + all_services)
-        signs_of_api = [":8001;", "listed: api"]
-        until("api is rendered", lambda: all(sign in rendered() for sign in signs_of_api))
+        rendered = Nomad(self.box, self.observer).render(template)
+        until("api is rendered", lambda: ":8001;" in rendered())
 
         http(f"{local}/check/fail/service:api", "PUT")
-        until("api has failed", lambda: not any(sign in rendered() for sign in signs_of_api))
-        self.assertRegex(rendered(), r"upstream api {\s+server 127.0.0.1:1 down;\s+}")
+        until("api has failed", lambda: ":8001;" not in rendered())
+        return rendered
+
+    def test_a_template_that_names_a_failed_service_keeps_its_route(self):
+        changes = {"range services": 'range "web,api" | split ","', ".Name": "."}
+        rendered = self.render_until_api_fails(doc_block("gotemplate", "upstream", changes, PAGE))
+        throughout(5, lambda: self.assertRegex(rendered(), ROUTE_OF_FAILED_API))
 
     def test_nomad_deploys_a_job_with_a_service_and_a_check(self):
         nomad = Nomad(self.box, self.agents[0])
@@ -216,6 +220,14 @@ class Registration:
 class InAp(Registration, ProgramTest):
     service_mode = "ap"
 
+    def test_a_template_of_all_services_loses_the_route_of_a_failed_service(self):
+        rendered = self.render_until_api_fails(doc_block("gotemplate", "upstream", page=PAGE))
+        until("api has no route", lambda: "upstream api" not in rendered())
+
 
 class InCp(Registration, ProgramTest):
     service_mode = "cp"
+
+    def test_a_template_of_all_services_keeps_the_route_of_a_failed_service(self):
+        rendered = self.render_until_api_fails(doc_block("gotemplate", "upstream", page=PAGE))
+        throughout(BEYOND_LEASE, lambda: self.assertRegex(rendered(), ROUTE_OF_FAILED_API))
