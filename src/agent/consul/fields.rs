@@ -123,7 +123,7 @@ impl BodyFields {
 fn advice_for_unsupported(normalised_name: &str) -> &'static str {
     match normalised_name {
         "args" | "scriptargs" | "script" | "shell" | "dockercontainerid" => {
-            "it never runs a command. Use an HTTP, TCP or TTL check, or `quorate run \
+            "it never runs a command. Use an HTTP, gRPC, TCP or TTL check, or `quorate run \
              --check-command`"
         }
         "h2ping" | "udp" | "osservice" | "aliasnode" | "aliasservice" | "tcpusetls" => {

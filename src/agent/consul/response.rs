@@ -195,8 +195,13 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody)
 /// Adds the headers of a query: the index at which the client can block next, and whether the data
 /// is current. Consul's Go client fails if any of the three headers is missing.
 pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
+    response.headers_mut().insert("x-consul-index", index.into());
+    with_freshness(response, is_current)
+}
+
+/// Adds the headers of a read that say whether it is current.
+pub(super) fn with_freshness(mut response: HttpResponse, is_current: bool) -> HttpResponse {
     let headers = response.headers_mut();
-    headers.insert("x-consul-index", index.into());
     headers.insert(
         "x-consul-knownleader",
         HeaderValue::from_static(if is_current { "true" } else { "false" }),

@@ -29,11 +29,10 @@ use super::key::{Content, Key, parse_name};
 use super::key_reader::read_key;
 use super::lists::read_page;
 use super::request::ConsulRequest;
-use super::response::{ApiError, HttpResponse, typed, with_index};
+use super::response::{ApiError, HttpResponse, typed, with_freshness};
 use super::session_id::SessionId;
 use super::sessions::{foreign_session, invalid_session, is_alive};
 use super::writes::{KeyWrite, RACE_TIMEOUT, Step, pause_after_race, unchanged, unregister};
-use crate::index::next_index;
 
 /// Maximum number of operations, as in Consul.
 const OPERATIONS_MAX: usize = 128;
@@ -96,7 +95,7 @@ pub(super) async fn run(
     check_permissions(&registry, &operations).await?;
 
     let deadline = Instant::now() + RACE_TIMEOUT;
-    let (status, body) = loop {
+    let (status, mut body) = loop {
         let read = read_keys(&api, &registry, &operations).await?;
         let mut attempt = Attempt { keys: read.clone(), read, results: Vec::new(), results_len: 0 };
 
@@ -111,11 +110,20 @@ pub(super) async fn run(
         pause_after_race(deadline).await?;
     };
 
+    let is_read =
+        !operations.iter().any(|it| matches!(it, Operation::Write(..) | Operation::DeleteTree(_)));
+    if is_read {
+        body["Index"] = json!(0);
+        body["LastContact"] = json!(0);
+        body["KnownLeader"] = json!(true);
+        body["ConsistencyLevel"] = json!("");
+    }
+
     // The transaction may have been applied, so a lack of room must not fail it any more.
     let mut body = JsonWriter::new(usize::MAX, request.has("pretty")).value(&body)?;
     let _ = api.limits.reserve(&mut body).await;
-    let is_current = true;
-    Ok(with_index(typed(status, "application/json", body), next_index(0), is_current))
+    let response = typed(status, "application/json", body);
+    Ok(if is_read { with_freshness(response, true) } else { response })
 }
 
 fn parse_operations(body: &[u8]) -> Result<Vec<Operation>, ApiError> {

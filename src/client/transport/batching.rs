@@ -283,8 +283,11 @@ impl Drop for CountedRequest {
     fn drop(&mut self) {
         let mut queues = lock(&self.owner.queues);
         let queue = queues.get_mut(&self.key).expect("a queue exists while it has a request");
-        queue.release_next();
         queue.requests -= 1;
+        // If the end of every request sent the next batch, the batches would stay small.
+        if queue.requests <= SINGLE_REQUESTS_MAX {
+            queue.release_next();
+        }
         if queue.requests == 0 {
             queues.remove(&self.key);
         }

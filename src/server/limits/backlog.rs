@@ -6,12 +6,10 @@
 //! limit, it would keep appending the clients' retries until it runs out of memory.
 //!
 //! A proposal therefore reserves its bytes first, and waits if the backlog is full. So that a lock
-//! does not wait behind a flood of bulk writes, *large* proposals (above 2 KiB) may fill only 1.5
-//! of the 2 MiB. For example, while a batch of 1 MiB is in flight, a second one waits, and a small
+//! does not wait behind a flood of bulk writes, *large* proposals (above 2 KiB) may fill only a
+//! quarter of the 2 MiB. A single one that is larger is admitted when no other large one is in
+//! flight. For example, while a batch of 1 MiB is in flight, a second one waits, and a small
 //! command passes it.
-//!
-//! The exception is a single proposal above 1.5 MiB. It is admitted when no other large one is in
-//! flight, and also takes space that is kept for small ones, which may then have to wait.
 
 use std::sync::Arc;
 
@@ -23,12 +21,9 @@ use super::table::Reservation;
 /// being collected while the other is written to disk.
 pub const BACKLOG_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The part of the backlog that is kept for small commands. It holds the small commands that one
-/// tenant may have in progress at one node (see `windows.rs`).
-const SMALL_HEADROOM_BYTES: usize = 512 * 1024;
-
-/// The part of the backlog that large commands may fill.
-const LARGE_BYTES_MAX: usize = BACKLOG_BYTES_MAX - SMALL_HEADROOM_BYTES;
+/// The part of the backlog that large commands may fill. A small command follows these bytes to
+/// each follower, which takes 42 ms for each at 100 Mbit/s.
+const LARGE_BYTES_MAX: usize = 512 * 1024;
 
 /// The space for one node's proposals, as two semaphores with one permit for each byte.
 ///
@@ -119,17 +114,17 @@ mod tests {
     const KIB: usize = 1024;
 
     #[test]
-    fn c17_large_commands_fill_three_quarters_of_the_backlog_and_small_ones_the_rest() {
+    fn c17_large_commands_fill_a_quarter_of_the_backlog_and_small_ones_the_rest() {
         for may_wait in [false, true] {
             let backlog = Backlog::default();
             let reserve = |bytes, is_large| match may_wait {
                 true => backlog.reserve(bytes, is_large).now_or_never(),
                 false => backlog.try_reserve(bytes, is_large),
             };
-            let large = [1_024, 512].map(|kib| reserve(kib * KIB, true).unwrap());
+            let large = [384, 128].map(|kib| reserve(kib * KIB, true).unwrap());
             assert!(reserve(3 * KIB, true).is_none());
 
-            let small = Vec::from_iter((0..512).map(|_| reserve(KIB, false).unwrap()));
+            let small = Vec::from_iter((0..1_536).map(|_| reserve(KIB, false).unwrap()));
             assert!(reserve(1, false).is_none());
 
             drop((large, small));

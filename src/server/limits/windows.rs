@@ -50,7 +50,7 @@ impl WindowKind {
     /// Returns the size of the window, in bytes or in lease ids.
     fn size(self) -> usize {
         match self {
-            // The windows at three servers fit into the leader's backlog (protocol C17).
+            // The small windows at three servers fit into the leader's backlog (protocol C17).
             Self::SmallCommandBytes | Self::LargeCommandBytes | Self::UnreplicatedBytes => {
                 512 * 1024
             }

@@ -19,7 +19,7 @@ const SHARED_ENTRY_LEN_MAX: usize = 256 * KIB;
 const EXPIRIES_MAX: usize = 1_000;
 const SMALL_COMMAND_LEN_MAX: usize = 2 * KIB;
 const BACKLOG_LEN_MAX: usize = 2_048 * KIB;
-const LARGE_BACKLOG_LEN_MAX: usize = 1_536 * KIB;
+const LARGE_BACKLOG_LEN_MAX: usize = 512 * KIB;
 const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_LEN_MAX: usize = 2_048 * KIB;
 
