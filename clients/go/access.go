@@ -1,0 +1,232 @@
+package quorate
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+)
+
+// access holds the settings with which a client and its servers identify each other. A setting
+// that was not given is nil or empty.
+type access struct {
+	clusterID string
+	token     *reloadable[string]
+	roots     *reloadable[*x509.CertPool]
+	identity  *reloadable[tls.Certificate]
+}
+
+func loadAccess(config Config, log *slog.Logger) (*access, error) {
+	a := &access{clusterID: config.ClusterID}
+	if !isVisibleASCII(a.clusterID) {
+		return nil, errors.New("ClusterID (QUORATE_CLUSTER_ID) is invalid: " +
+			"copy the id that `quorate cluster` shows")
+	}
+
+	var err error
+	if config.CredentialFile != "" {
+		if a.token, err = load(log, parseAccessToken, config.CredentialFile); err != nil {
+			return nil, fmt.Errorf("CredentialFile (QUORATE_CREDENTIAL_FILE): %w", err)
+		}
+	} else if config.Credential != "" {
+		a.token = &reloadable[string]{}
+		if a.token.value, err = parseAccessToken([][]byte{[]byte(config.Credential)}); err != nil {
+			return nil, fmt.Errorf("Credential (QUORATE_CREDENTIAL): %w", err)
+		}
+	}
+
+	if config.TLSRoots != "" {
+		if a.roots, err = load(log, parseRoots, config.TLSRoots); err != nil {
+			return nil, fmt.Errorf("TLSRoots (QUORATE_TLS_ROOTS): %w", err)
+		}
+	}
+
+	const identity = "TLSCert and TLSKey (QUORATE_TLS_CERT, QUORATE_TLS_KEY)"
+	if (config.TLSCert == "") != (config.TLSKey == "") {
+		return nil, errors.New(identity + " belong together: set both, or neither")
+	}
+	if config.TLSCert != "" {
+		if a.identity, err = load(log, parseIdentity, config.TLSCert, config.TLSKey); err != nil {
+			return nil, fmt.Errorf("%s: %w", identity, err)
+		}
+	}
+	return a, nil
+}
+
+// tlsConfig returns the settings for one new connection, with the current content of the files.
+func (a *access) tlsConfig(host string) *tls.Config {
+	config := &tls.Config{ServerName: host}
+	if a.roots != nil {
+		config.RootCAs = a.roots.current()
+	}
+	if a.identity != nil {
+		config.Certificates = []tls.Certificate{a.identity.current()}
+	}
+	return config
+}
+
+func parseAccessToken(files [][]byte) (string, error) {
+	token := strings.TrimSpace(string(files[0]))
+	if token == "" || !isVisibleASCII(token) {
+		return "", errors.New("this is not an access token: " +
+			"use the one line that `quorate credential create` prints")
+	}
+	return token, nil
+}
+
+func parseRoots(files [][]byte) (*x509.CertPool, error) {
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM(files[0]) {
+		return nil, errors.New("the file has no certificate: give the CA's certificate in PEM")
+	}
+	return roots, nil
+}
+
+func parseIdentity(files [][]byte) (tls.Certificate, error) {
+	identity, err := tls.X509KeyPair(files[0], files[1])
+	if err != nil {
+		return identity, fmt.Errorf("%w: give a certificate and its own key, both in PEM", err)
+	}
+	return identity, nil
+}
+
+// reloadable is a value that follows its files, because a client may outlive its secrets (protocol
+// H8). A file may be missing or half written during a rotation. The last valid value then stays.
+type reloadable[T any] struct {
+	// paths is empty if the value is fixed.
+	paths []string
+	parse func(files [][]byte) (T, error)
+	log   *slog.Logger
+
+	mu    sync.Mutex
+	value T
+	// files is the result of the last read, valid or not, and nil if that read failed. Only a
+	// different result is parsed, so that a broken file causes one warning.
+	files [][]byte
+}
+
+// load reads a value for the first time, when it has to be valid.
+func load[T any](
+	log *slog.Logger, parse func([][]byte) (T, error), paths ...string,
+) (*reloadable[T], error) {
+	r := &reloadable[T]{parse: parse, log: log}
+	for _, path := range paths {
+		file, err := readText(path)
+		if err != nil {
+			return nil, err
+		}
+		r.files = append(r.files, file)
+
+		// The process may change its working directory later.
+		if path, err = filepath.Abs(path); err == nil && isRegular(path) {
+			r.paths = append(r.paths, path)
+		}
+	}
+
+	// A pipe can be read only once.
+	if len(r.paths) < len(paths) {
+		r.paths = nil
+	}
+
+	var err error
+	r.value, err = parse(r.files)
+	return r, err
+}
+
+// current returns the value that the files have now, or else the last valid one.
+func (r *reloadable[T]) current() T {
+	if len(r.paths) == 0 {
+		return r.value
+	}
+
+	r.mu.Lock()
+	isChanged, err := r.reload()
+	value := r.value
+	r.mu.Unlock()
+
+	if isChanged && err != nil {
+		go r.log.Warn("quorate: the previous content of a file stays in use until you correct it",
+			"files", r.paths, "error", err)
+	} else if isChanged {
+		go r.log.Info("quorate: reloaded a file", "files", r.paths)
+	}
+	return value
+}
+
+func (r *reloadable[T]) reload() (isChanged bool, err error) {
+	files, err := readRegularFiles(r.paths)
+	if slices.EqualFunc(files, r.files, bytes.Equal) {
+		return false, nil
+	}
+	r.files = files
+	if err != nil {
+		return true, err
+	}
+
+	value, err := r.parse(files)
+	if err == nil {
+		r.value = value
+	}
+	return true, err
+}
+
+// readRegularFiles reads files, unless one has become something like a pipe, which could block.
+func readRegularFiles(paths []string) ([][]byte, error) {
+	files := make([][]byte, len(paths))
+	for i, path := range paths {
+		if !isRegular(path) {
+			return nil, fmt.Errorf("%s is missing, or is not a regular file", path)
+		}
+		var err error
+		if files[i], err = readText(path); err != nil {
+			return nil, err
+		}
+	}
+	return files, nil
+}
+
+func isRegular(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().IsRegular()
+}
+
+// readText reads a file whose meaningful content is ASCII. Windows may have saved it with a byte
+// order mark, or in UTF-16.
+func readText(path string) ([]byte, error) {
+	file, err := os.ReadFile(path)
+	if pathErr := (*fs.PathError)(nil); errors.As(err, &pathErr) {
+		return nil, fmt.Errorf("cannot read %s: %w: give the path of a readable file",
+			printable(path), pathErr.Err)
+	}
+
+	if bytes.HasPrefix(file, []byte("\xff\xfe")) || bytes.HasPrefix(file, []byte("\xfe\xff")) {
+		return bytes.ReplaceAll(file[2:], []byte{0}, nil), err
+	}
+	return bytes.TrimPrefix(file, []byte("\ufeff")), err
+}
+
+// mayBeSecret matches an access token, PEM, a URL's password or query, and long encoded text.
+var mayBeSecret = regexp.MustCompile(`quorate_[0-9a-f]{32}|-----|:.*@|\?|^[\w+=-]{32,}$`)
+
+// printable quotes a setting for an error, unless the user may have put a secret there by mistake.
+func printable(setting string) string {
+	if mayBeSecret.MatchString(setting) {
+		return "(a value that may be a secret)"
+	}
+	return strconv.Quote(setting)
+}
+
+// isVisibleASCII returns whether a text is safe to send in a header.
+func isVisibleASCII(text string) bool {
+	return !strings.ContainsFunc(text, func(r rune) bool { return r <= ' ' || r > '~' })
+}

@@ -1,0 +1,161 @@
+package quorate
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// listing returns the block of the manual that contains a text.
+func listing(t *testing.T, part string) string {
+	blocks := strings.Split(string(must(os.ReadFile("../../docs/clients/go.md"))), "```")
+	for i := 1; i < len(blocks); i += 2 {
+		if _, code, _ := strings.Cut(blocks[i], "\n"); strings.Contains(code, part) {
+			return code
+		}
+	}
+	t.Fatalf("the manual has no block with %q", part)
+	return ""
+}
+
+// build clones this module from a Git URL outside the checkout, and builds a program as the manual
+// describes, without any module proxy. It returns the program's path.
+func build(t *testing.T, source string) string {
+	dir := t.TempDir()
+	succeeds(t, os.CopyFS(dir+"/origin/clients/go", os.DirFS(".")))
+	succeeds(t, os.Mkdir(dir+"/example", 0o700))
+	replace(dir+"/example/main.go", source)
+
+	script := exec.Command("sh", "-ec", `
+		git init --quiet origin
+		git -C origin add .
+		git -C origin -c user.name=test -c user.email=test commit --quiet --message test
+		git clone --quiet "file://$PWD/origin" quorate
+		cd example
+		test -z "$(gofmt -l .)"
+		go mod init example
+		`+listing(t, "go mod edit"))
+	script.Dir = dir
+	// With the flags of the gate, the standard library is already compiled.
+	script.Env = append(os.Environ(), "GOPROXY=off", "GOFLAGS=-race", "GIT_CONFIG_GLOBAL=/dev/null")
+	if printed, err := script.CombinedOutput(); err != nil {
+		t.Fatalf("%v:\n%s", err, printed)
+	}
+	return dir + "/example/example"
+}
+
+// workLog is the file in which workers log their steps. The order of its lines is the only clock.
+type workLog struct {
+	file *os.File
+}
+
+func newWorkLog(t *testing.T) workLog {
+	path := filepath.Join(t.TempDir(), "log")
+	work := workLog{must(os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Log(work)
+		}
+		work.file.Close()
+	})
+	return work
+}
+
+func (work workLog) String() string {
+	return string(must(os.ReadFile(work.file.Name())))
+}
+
+// tokens returns the fencing token of each step.
+func (work workLog) tokens() (tokens []uint64) {
+	step := regexp.MustCompile(`with fencing token (\d+)\n`)
+	for _, match := range step.FindAllStringSubmatch(work.String(), -1) {
+		tokens = append(tokens, must(strconv.ParseUint(match[1], 10, 64)))
+	}
+	return tokens
+}
+
+// awaitStep waits for a new step whose fencing token is above a number, and returns that token.
+func (work workLog) awaitStep(t *testing.T, above uint64) (token uint64) {
+	t.Helper()
+	before := len(work.tokens())
+	until(t, "a worker takes a step", func() bool {
+		token = slices.Max(append(work.tokens()[before:], 0))
+		return token > above
+	})
+	return token
+}
+
+func (work workLog) startWorker(
+	t *testing.T, path, owner string, config Config, endpoints ...string,
+) *exec.Cmd {
+	worker := exec.Command(path, owner)
+	worker.Stderr = work.file
+	worker.Env = []string{
+		"QUORATE_ENDPOINTS=" + strings.Join(endpoints, ","),
+		"QUORATE_CREDENTIAL_FILE=" + config.CredentialFile,
+		"QUORATE_TLS_ROOTS=" + config.TLSRoots,
+		"QUORATE_TLS_CERT=" + config.TLSCert,
+		"QUORATE_TLS_KEY=" + config.TLSKey,
+	}
+	succeeds(t, worker.Start())
+	t.Cleanup(func() {
+		worker.Process.Kill()
+		worker.Wait()
+	})
+	return worker
+}
+
+func stopWorker(t *testing.T, worker *exec.Cmd) {
+	t.Helper()
+	succeeds(t, worker.Process.Signal(syscall.SIGTERM))
+	// After a data race, the exit code would be 66.
+	succeeds(t, worker.Wait())
+}
+
+func TestTheWorkerOfTheManualIsShortAndWorksOnASecuredCluster(t *testing.T) {
+	t.Parallel()
+	source := listing(t, "client.Lead")
+	equal(t, strings.Count(source, "\n") < 40, true)
+	path := build(t, source)
+	s := startSecured(t, 1)
+	c := connect(t, s.config, s.urls...)
+	work := newWorkLog(t)
+
+	first := work.startWorker(t, path, "first", s.config, s.urls...)
+	token := work.awaitStep(t, 0)
+	second := work.startWorker(t, path, "second", s.config, s.urls...)
+	must(c.Register(background, "jobs/1", "a"))
+	until(t, "the leader sees the job", func() bool {
+		return strings.Contains(work.String(), "1 jobs")
+	})
+	equal(t, must(c.Whereis(background, "progress")).Owner, "scheduler")
+
+	stopWorker(t, first)
+	work.awaitStep(t, token)
+	stopWorker(t, second)
+	equal(t, isFree(c, "scheduler")(), true)
+	equal(t, slices.IsSorted(work.tokens()), true)
+}
+
+func TestTheOtherExampleOfTheManualPrintsWhatItSays(t *testing.T) {
+	t.Parallel()
+	source := listing(t, "client.Watch")
+	want := ""
+	comment := regexp.MustCompile(`// prints: (.*\n)`)
+	for _, match := range comment.FindAllStringSubmatch(source, -1) {
+		want += match[1]
+	}
+
+	example := exec.Command(build(t, source))
+	example.Env = []string{"QUORATE_ENDPOINTS=" + strings.Join(shared.urls, ",")}
+	example.Stderr = newOutput(t)
+	printed, err := example.Output()
+	succeeds(t, err)
+	equal(t, string(printed), want)
+}

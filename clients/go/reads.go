@@ -1,0 +1,186 @@
+package quorate
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/url"
+	"time"
+)
+
+const (
+	// sureReadTimeout is the longest time by which the search for a sure server delays a read.
+	sureReadTimeout = 300 * time.Millisecond
+	// searchPause is the time between two searches for a sure server, or for the leader.
+	searchPause = 2 * time.Second
+)
+
+// ReadOption changes the consistency of a read.
+type ReadOption struct {
+	query string
+}
+
+// Stale lets a server in the mode cp respond from its own copy, even without a quorum.
+func Stale() ReadOption {
+	return ReadOption{"&consistency=stale"}
+}
+
+// MinRevision makes a server wait until it has applied this revision.
+func MinRevision(revision Revision) ReadOption {
+	return ReadOption{"&min_revision=" + url.QueryEscape(string(revision))}
+}
+
+// List is the result of listing names or members.
+type List struct {
+	// Entries is sorted by name or member.
+	Entries []Entry
+	// Sure is false if a server in the mode ap has responded although it may lack live entries.
+	Sure bool
+}
+
+// Whereis returns the entry of a name. It fails with [ErrNotFound] if the name is free.
+func (c *Client) Whereis(ctx context.Context, name string, options ...ReadOption) (Entry, error) {
+	if err := checkIdentifier("name", name); err != nil {
+		return Entry{}, &Error{call: "a lookup", causes: []error{err}}
+	}
+	r := readRequest(key{name: name}.path(), decodeAs[Entry], options)
+	r.name = name
+	r.isShareable = true
+	return c.readEntry(ctx, r)
+}
+
+// Member returns the entry of one member of a group. It fails with [ErrNotFound] if there is none.
+func (c *Client) Member(
+	ctx context.Context, group, member string, options ...ReadOption,
+) (Entry, error) {
+	err := errors.Join(checkIdentifier("group", group), checkIdentifier("member", member))
+	if err != nil {
+		return Entry{}, &Error{call: "a lookup", causes: []error{err}}
+	}
+	path := key{group: group, member: member}.path()
+	return c.readEntry(ctx, readRequest(path, decodeAs[Entry], options))
+}
+
+// Names lists the names that begin with a prefix. A list of more than 1,000 entries takes several
+// requests, each with its own timeout and revision.
+func (c *Client) Names(ctx context.Context, prefix string, options ...ReadOption) (List, error) {
+	return c.list(ctx, "names", "&prefix="+url.QueryEscape(prefix), options)
+}
+
+// Members lists the members of a group, in the same way as [Client.Names].
+func (c *Client) Members(ctx context.Context, group string, options ...ReadOption) (List, error) {
+	if err := checkIdentifier("group", group); err != nil {
+		return List{}, &Error{call: "a list", causes: []error{err}}
+	}
+	return c.list(ctx, "groups/"+escapeSegment(group)+"/members", "", options)
+}
+
+func (c *Client) list(ctx context.Context, path, query string, options []ReadOption) (List, error) {
+	type page struct {
+		Names   []Entry `json:"names"`
+		Members []Entry `json:"members"`
+		Next    *string `json:"next"`
+	}
+
+	list := List{Sure: true}
+	after := ""
+	for {
+		r := readRequest(path, decodeAs[page], options)
+		r.query += "&limit=1000" + query + after
+		response, err := c.read(ctx, r)
+		if err != nil {
+			return List{}, err
+		}
+
+		page := response.value.(*page)
+		list.Entries = append(append(list.Entries, page.Names...), page.Members...)
+		list.Sure = list.Sure && !response.isUnsure
+		if page.Next == nil {
+			return list, nil
+		}
+		after = "&after=" + url.QueryEscape(*page.Next)
+	}
+}
+
+func readRequest(path string, decode func([]byte) (any, error), options []ReadOption) *request {
+	r := &request{method: http.MethodGet, path: path, decode: decode, resend: resendHedged}
+	for _, option := range options {
+		r.query += option.query
+		r.isStale = r.isStale || option == Stale()
+	}
+	return r
+}
+
+func (c *Client) readEntry(ctx context.Context, r *request) (Entry, error) {
+	response, err := c.read(ctx, r)
+	if err != nil {
+		return Entry{}, err
+	}
+	return *response.value.(*Entry), nil
+}
+
+// read works like call, but prefers the response of a sure server in the mode ap (protocol H4).
+func (c *Client) read(ctx context.Context, r *request) (*response, error) {
+	began := time.Now()
+	response, err := c.call(ctx, r)
+	if c.mode == CP || response == nil {
+		return response, err
+	}
+
+	// While no server is sure, only an occasional read pays for the search.
+	now := int64(c.clock.now())
+	if response.isUnsure && now >= c.nextSureSearch.Load() {
+		timeout := min(sureReadTimeout, c.timeout-time.Since(began))
+		if sure := c.askOthers(ctx, response.server, r, timeout, isSure); sure != nil {
+			c.servers.move(response.server, sure.server, "the server is unsure")
+			response = sure
+			err = sure.errorOf(r)
+		} else {
+			c.nextSureSearch.Store(now + int64(searchPause))
+		}
+	}
+
+	if wasUnsure := c.wasUnsure.Swap(response.isUnsure); response.isUnsure && !wasUnsure {
+		go c.log.Warn("quorate: no server is sure, so reads may miss live entries")
+	}
+	return response, err
+}
+
+func isSure(response *response) bool {
+	return !response.isUnsure && (response.failure == nil || response.failure.Code == ErrNotFound)
+}
+
+// cheapRead returns a read that every credential may make.
+func cheapRead(query string) *request {
+	r := readRequest("groups", decodeAs[struct{}], nil)
+	r.query = "&limit=1" + query
+	return r
+}
+
+// askOthers sends a read to all servers but one concurrently, so that a silent server delays no
+// other. It returns the first wanted response, or nil.
+func (c *Client) askOthers(
+	ctx context.Context, except *server, r *request, timeout time.Duration,
+	isWanted func(*response) bool,
+) *response {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	ring := c.servers.ring()
+	deadline := time.Now().Add(timeout)
+	responses := make(chan *response, len(ring))
+	asked := 0
+	for _, s := range ring {
+		if s != except {
+			asked++
+			go func() { responses <- s.exchange(ctx, c.mode, r, "", deadline) }()
+		}
+	}
+
+	for range asked {
+		if response := <-responses; isWanted(response) {
+			return response
+		}
+	}
+	return nil
+}
