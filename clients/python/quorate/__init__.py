@@ -13,6 +13,7 @@ Inside the package, each of these layers imports only the ones below it:
 - `recipes`: elections, groups, semaphores, shards and shared configuration.
 - `leases` and `watches`: holding entries, and following their changes.
 - `batching` and `listing`: several calls in one request, and lists that are read page by page.
+- `transactions`: several commands that are applied together.
 - `session`: the client as the layers above see it.
 - `transport` and `aio`: requests with failover, and support for asyncio.
 - `runtime`: threads, timers and signals.
@@ -21,9 +22,10 @@ Inside the package, each of these layers imports only the ones below it:
 
 from .aio import Stop
 from .client import Client
-from .entries import Change, Entry, Event, Meta, Token
+from .entries import Change, Entry, Event, Guard, History, Meta, PastGrant, Token
 from .errors import (
     Error,
+    GuardFailed,
     HandlerStuck,
     Incompatible,
     LeaseLost,
@@ -42,12 +44,17 @@ from .recipes.group import Group, Membership
 from .recipes.semaphore import Permit, Semaphore
 from .recipes.shards.handlers import Shard
 from .recipes.shards.shards import Shards
+from .transactions import Command, Join, Leave, Register, Unregister
 from .watches.view import View
 from .watches.watch import Watch
+
+# The package takes its version from this line.
+__version__ = "0.6.0"
 
 __all__ = [
     "Change",
     "Client",
+    "Command",
     "Config",
     "ConfigWatch",
     "Election",
@@ -55,12 +62,17 @@ __all__ = [
     "Error",
     "Event",
     "Group",
+    "Guard",
+    "GuardFailed",
     "HandlerStuck",
+    "History",
     "Incompatible",
+    "Join",
     "Leader",
     "Lease",
     "LeaseBlock",
     "LeaseLost",
+    "Leave",
     "Listing",
     "Membership",
     "Meta",
@@ -68,13 +80,16 @@ __all__ = [
     "NotApplied",
     "OutcomeUnknown",
     "Pages",
+    "PastGrant",
     "Permit",
     "Refused",
+    "Register",
     "Semaphore",
     "Shard",
     "Shards",
     "Stop",
     "Token",
+    "Unregister",
     "View",
     "Watch",
     "end_process",

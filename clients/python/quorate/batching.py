@@ -5,6 +5,7 @@ flight. Otherwise it joins the next batch, which is sent when one of those ends 
 no timer collects calls, and a lookup never joins a request that was sent before it began.
 
 - Only calls with the same timeout share a request, which ends by the earliest of their deadlines.
+- A write with guards is always sent alone, because they would apply to the whole batch.
 - A shared request fails over like any other, so its calls have the outcome that they would have
   had alone. But if a server rejects it as a whole, which one call may have caused, each call is
   sent alone with the time that it has left.
@@ -27,6 +28,7 @@ from .entries import Entry, name_path
 from .errors import Error, Refused
 from .runtime.steps import Steps
 from .session import Session
+from .transactions import read_success
 from .transport.request import Request
 from .transport.response import REJECTIONS_OF_ONE
 
@@ -59,7 +61,7 @@ def _read_lookup(result: Mapping[str, Any], _revision: str) -> object:
 
 def _read_write(result: Mapping[str, Any], revision: str) -> object:
     if result["status"] < 300:
-        return Entry.read(result["entry"]) if "entry" in result else result["ended"] == "now"
+        return read_success(result)
 
     detail = result.get("detail", "")
     rejection = Refused(result["code"], result["title"], detail, retryable=result["retryable"])

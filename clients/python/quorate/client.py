@@ -14,7 +14,7 @@ from typing import Callable
 from . import aio
 from .batching import DELETIONS, LOOKUPS, REGISTRATIONS, Batcher, look_up_each
 from .encoding import segment
-from .entries import Entry, Meta, Token, check_not_empty, member_path, name_path
+from .entries import Entry, Guard, History, Meta, Token, check_not_empty, member_path, name_path
 from .errors import LeaseLost
 from .leases import ending
 from .leases.block import InterruptedBlocks, acquire_or_release
@@ -28,10 +28,11 @@ from .recipes.semaphore import Semaphore
 from .recipes.shards.shards import RunningWorkers, Shards
 from .runtime.steps import Steps, run
 from .session import Session
-from .transport.access import TlsFiles, check_paths, complete_urls, header_source
+from .transactions import Command, transact
+from .transport.access import Settings, TlsFiles, check_paths, complete_urls, header_source
 from .transport.connection import Origin
 from .transport.endpoints import Endpoints
-from .transport.request import register_command, register_request
+from .transport.request import Request, register_command, register_request
 from .transport.response import Health
 from .watches.stream import Filters
 from .watches.view import View
@@ -49,7 +50,7 @@ class Client(Session):
 
     def __init__(
         self,
-        endpoints: str | Iterable[str],
+        endpoints: str | Iterable[str] | None = None,
         *,
         mode: str = "cp",
         timeout: float = 2.0,
@@ -71,24 +72,36 @@ class Client(Session):
 
         `credential` is an access token, and `credential_file` is the path of one. The `tls_`
         arguments are paths of PEM files. Replacing a file is enough to rotate its content.
+
+        Without `endpoints`, the client takes the settings that it lacks from the variables of the
+        commands: `QUORATE_ENDPOINTS`, `QUORATE_CLUSTER_ID`, `QUORATE_CREDENTIAL_FILE` or
+        `QUORATE_CREDENTIAL`, `QUORATE_TLS_ROOTS`, and `QUORATE_TLS_CERT` with `QUORATE_TLS_KEY`. It
+        ignores `QUORATE_MODE`, so that a variable never weakens a lock.
         """
         if mode not in ("cp", "ap"):
             raise ValueError(f"mode must be 'cp' or 'ap', not {mode!r}")
         if not 0 < timeout <= 24 * 60 * 60:
             raise ValueError(f"timeout must be more than 0 s and at most a day, not {timeout!r}")
-        listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        urls = [url.strip() for url in listed if url.strip()]
-        if not urls:
-            raise ValueError("a client needs at least one endpoint")
         check_paths(
             credential_file=credential_file, tls_roots=tls_roots, tls_cert=tls_cert, tls_key=tls_key
         )
-        headers = header_source(credential, credential_file, cluster_id)
 
-        has_token = bool(credential or credential_file)
-        urls = complete_urls(urls, has_token, has_tls=bool(tls_roots or tls_cert or tls_key))
+        listed = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints or ())
+        given = Settings(
+            listed, cluster_id, credential, credential_file, tls_roots, tls_cert, tls_key
+        )
+        settings = given if listed else given.with_variables()
+        urls = [url.strip() for url in settings.endpoints if url.strip()]
+        if not urls:
+            advice = "pass endpoints, or omit them and set QUORATE_ENDPOINTS"
+            raise ValueError(f"a client needs at least one endpoint: {advice}")
+        headers = header_source(settings.credential, settings.credential_file, settings.cluster_id)
+
+        has_token = bool(settings.credential or settings.credential_file)
+        tls_files = (settings.tls_roots, settings.tls_cert, settings.tls_key)
+        urls = complete_urls(urls, has_token, has_tls=any(tls_files))
         is_secure = any(url.startswith("https:") for url in urls)
-        tls = TlsFiles(tls_roots, tls_cert, tls_key) if is_secure else None
+        tls = TlsFiles(*tls_files) if is_secure else None
 
         origins = (Origin.parse(url, tls, headers) for url in urls)
         super().__init__(Endpoints(origins), mode, timeout)
@@ -150,6 +163,7 @@ class Client(Session):
         takeover: bool = False,
         if_match: str | None = None,
         if_absent: bool = False,
+        guards: Iterable[Guard] | None = None,
         timeout: float | None = None,
     ) -> Entry:
         """Registers a name without a lease, so it stays until it is unregistered. Use
@@ -157,11 +171,12 @@ class Client(Session):
 
         With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
+        In `cp`, all `guards` must hold, or else `GuardFailed` is raised.
         """
         command = register_command(
             name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
         )
-        return self.call(register_request(command), Entry.read, timeout)
+        return self.call(register_request(command, guards), Entry.read, timeout)
 
     async def register_async(
         self,
@@ -172,6 +187,7 @@ class Client(Session):
         takeover: bool = False,
         if_match: str | None = None,
         if_absent: bool = False,
+        guards: Iterable[Guard] | None = None,
         timeout: float | None = None,
     ) -> Entry:
         """Like `register`, for asyncio. After a cancellation, the outcome is unknown."""
@@ -180,10 +196,50 @@ class Client(Session):
         )
 
         def alone(left: float) -> Steps[Entry]:
-            return (yield from self.call_steps(register_request(command), Entry.read, left)).get()
+            request = register_request(command, guards)
+            return (yield from self.call_steps(request, Entry.read, left)).get()
 
+        if guards is not None:
+            return await self._run_async(alone(self._limit(timeout)))
         item = {"register": command}
         return await self._shared(Batcher).call(self, REGISTRATIONS, item, alone, timeout, name)
+
+    def transact(
+        self,
+        commands: Iterable[Command],
+        *,
+        guards: Iterable[Guard] = (),
+        timeout: float | None = None,
+    ) -> list[Entry | bool]:
+        """Applies up to 1,000 commands in order, all or none. Requires `cp`.
+
+        Returns the entry of each `Register` and `Join`, and for each `Unregister` and `Leave`
+        whether it has deleted one. Raises `GuardFailed` if a guard does not hold, and `Refused`
+        with the index in `command` if a command is rejected. After `OutcomeUnknown`, read the
+        entries instead of repeating the call.
+
+        A lease of this client treats these commands like those of any other client.
+        """
+        return run(transact(self, commands, guards, timeout))
+
+    async def transact_async(
+        self,
+        commands: Iterable[Command],
+        *,
+        guards: Iterable[Guard] = (),
+        timeout: float | None = None,
+    ) -> list[Entry | bool]:
+        """Like `transact`, for asyncio. After a cancellation, the outcome is unknown."""
+        return await self._run_async(transact(self, commands, guards, timeout))
+
+    def history(self, name: str, *, timeout: float | None = None) -> History:
+        """Returns who has held a name under a lease, and why that ended. Requires `cp`."""
+        return self.call(Request("GET", f"{name_path(name)}/history"), History.read, timeout)
+
+    async def history_async(self, name: str, *, timeout: float | None = None) -> History:
+        """Like `history`, for asyncio."""
+        request = Request("GET", f"{name_path(name)}/history")
+        return (await self._run_async(self.call_steps(request, History.read, timeout))).get()
 
     def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
         """Returns the entry of a name, if it has an owner."""

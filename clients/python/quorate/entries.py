@@ -59,6 +59,60 @@ class Entry:
 
 
 @dataclass(frozen=True)
+class Guard:
+    """A condition of a write in `cp`, with exactly one of the three options: the name has this
+    fencing `token`, is unchanged since this `revision`, or is `absent`."""
+
+    name: str
+    token: Token | None = None
+    revision: str | None = None
+    absent: bool = False
+
+
+@dataclass(frozen=True)
+class PastGrant:
+    """A registration with a lease that has ended. Its times are in UTC, by a server's clock."""
+
+    owner: str
+    token: Token
+    since: str
+    until: str
+    #: `release` by the holder, `expiry`, or `intervention` by another client.
+    cause: str
+    #: `unregistered`, `lease_revoked`, `lease_expired` or `replaced`.
+    reason: str
+    #: The credential of the request that ended the grant, if there was one.
+    credential: str | None
+
+    @classmethod
+    def read(cls, body: Mapping[str, Any]) -> PastGrant:
+        """Parses a grant from its JSON form in the HTTP API."""
+        return cls(
+            owner=body["owner"],
+            token=read_token(body["token"]),
+            since=body["registered_at"],
+            until=body["ended_at"],
+            cause=body["cause"],
+            reason=body["reason"],
+            credential=body["credential"],
+        )
+
+
+@dataclass(frozen=True)
+class History:
+    """The latest grants of a name that have ended, oldest first, and its entry if it has one."""
+
+    past: tuple[PastGrant, ...]
+    current: Entry | None
+
+    @classmethod
+    def read(cls, body: Mapping[str, Any]) -> History:
+        """Parses a history from its JSON form in the HTTP API."""
+        current = body["current"]
+        return cls(tuple(map(PastGrant.read, body["past"])), current and Entry.read(current))
+
+
+@dataclass(frozen=True)
 class Change:
     """One change: `registered`, `updated`, `ended`, `joined`, `left` and so on."""
 
@@ -67,6 +121,16 @@ class Change:
     entry: Entry | None
     #: The complete JSON of the change, with fencing tokens converted as in `Entry`.
     data: Mapping[str, Any] = field(hash=False, repr=False)
+
+    @property
+    def cause(self) -> str | None:
+        """That of `PastGrant`, if a name with a lease has `ended` in `cp`."""
+        return self.data.get("cause")
+
+    @property
+    def credential(self) -> str | None:
+        """The credential of the request that ended such a name, if there was one."""
+        return self.data.get("credential")
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Change:

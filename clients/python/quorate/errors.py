@@ -52,6 +52,15 @@ class Refused(Error):
     """The registry rejected the request, for example because the name is taken."""
 
     outcome = "not_applied"
+    #: The index of the command whose rejection has stopped a transaction.
+    command: int | None = None
+
+
+class GuardFailed(Refused):
+    """A guard does not hold, so nothing was applied. `current` is the entry of its name, if any."""
+
+    #: The name that the guard is about.
+    guard: str = ""
 
 
 class NotApplied(Error):

@@ -19,7 +19,7 @@ import time
 from typing import Callable
 
 from ..aio import Block, Stop
-from ..entries import Entry, Event, Meta, Token, copy_meta, name_path
+from ..entries import Entry, Event, Guard, Meta, Token, copy_meta, name_path
 from ..errors import Error, LeaseLost, Refused
 from ..leases import writes
 from ..leases.bindings import Binding
@@ -59,6 +59,11 @@ class Leader(Lease):
         changes whenever the name is registered again, and cannot be used for fencing.
         """
         return self.entry.token
+
+    @property
+    def guard(self) -> Guard:
+        """The guard that lets a write in `cp` succeed only while this leader has the name."""
+        return Guard(self.entry.name, token=self.token)
 
 
 class _Candidacy:

@@ -11,7 +11,7 @@ import ipaddress
 import os
 import re
 import ssl
-from typing import Callable
+from typing import Callable, NamedTuple
 from urllib.parse import urlsplit
 
 from ..encoding import is_visible_ascii
@@ -22,6 +22,49 @@ _CERTIFICATE = re.compile(
 )
 _SECRET = re.compile(r"-----BEGIN|quorate_[0-9a-fA-F]{64}|:.*@", re.DOTALL)
 _ENCODED = re.compile(r"[A-Za-z0-9+/=_ \r\n-]{32,}")
+
+
+class Settings(NamedTuple):
+    """The arguments of `Client` for which the commands have variables."""
+
+    endpoints: list[str]
+    cluster_id: str | None
+    credential: str | None
+    credential_file: str | None
+    tls_roots: str | None
+    tls_cert: str | None
+    tls_key: str | None
+
+    def with_variables(self) -> Settings:
+        """Fills the settings that were not given. Only a client without endpoints may call this, or
+        it could send the access token of one cluster to another."""
+        filled = self._replace(
+            endpoints=(_variable("QUORATE_ENDPOINTS") or "").split(","),
+            cluster_id=self.cluster_id or _variable("QUORATE_CLUSTER_ID"),
+            tls_roots=self.tls_roots or _path_variable("QUORATE_TLS_ROOTS"),
+        )
+
+        if self.credential is None and self.credential_file is None:
+            path = _path_variable("QUORATE_CREDENTIAL_FILE")
+            token = None if path else _variable("QUORATE_CREDENTIAL")
+            filled = filled._replace(credential=token, credential_file=path)
+
+        identity = ("QUORATE_TLS_CERT", "QUORATE_TLS_KEY")
+        if not self.tls_cert and not self.tls_key and all(map(_variable, identity)):
+            cert, key = map(_path_variable, identity)
+            filled = filled._replace(tls_cert=cert, tls_key=key)
+        return filled
+
+
+def _variable(name: str) -> str | None:
+    """Returns a variable without the white space and byte order mark that a file may have added."""
+    return os.environ.get(name, "").replace("\ufeff", "").strip() or None
+
+
+def _path_variable(name: str) -> str | None:
+    path = _variable(name)
+    check_paths(**{name: path})
+    return path
 
 
 def _shown(text: str) -> str:
@@ -56,7 +99,8 @@ def complete_urls(urls: list[str], has_token: bool, has_tls: bool) -> list[str]:
             shown = _shown(re.sub(r"\?.*", "?…", url))
             raise ValueError(f"{shown!r} is not http://HOST:PORT or https://HOST:PORT")
         if parts.scheme == "http" and has_tls:
-            raise ValueError(f"{url} would ignore the tls_ arguments: write https://, or omit them")
+            ignored = "the tls_ arguments or QUORATE_TLS_ variables"
+            raise ValueError(f"{url} would ignore {ignored}: write https://, or omit them")
 
         needs_tls = has_tls or (has_token and not _is_loopback(parts.hostname))
         scheme = parts.scheme or ("https" if needs_tls else "http")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Callable, NamedTuple
 from urllib.parse import parse_qs
 
-from ..entries import Meta, check_not_empty, copy_meta, name_path
+from ..entries import Guard, Meta, check_not_empty, copy_meta, name_path
 from .fence import Fence
 
 EPOCH_HEADER = "Quorate-Epoch"
@@ -42,9 +42,13 @@ class Request(NamedTuple):
         return self.method == "GET" or self.path == "lookup"
 
     @property
+    def is_guarded(self) -> bool:
+        return self.body is not None and "guards" in self.body
+
+    @property
     def is_shared(self) -> bool:
         """True if the request carries several calls, each of which could also be sent alone."""
-        return self.path in ("lookup", "batch")
+        return self.path in ("lookup", "batch") and not self.is_guarded
 
     @property
     def is_keep_alive(self) -> bool:
@@ -64,6 +68,9 @@ class Request(NamedTuple):
         harmless at any later time. Every other request is sent once."""
         if self.is_hedged:
             return True
+        # The first attempt may have broken its own guard, and a rejection would hide that.
+        if self.is_guarded:
+            return False
         if self.path == "batch" and self.body:
             # The client's other commands are deletions with a fencing token.
             return not any("register" in command for command in self.body["commands"])
@@ -114,10 +121,12 @@ def register_command(
     return command
 
 
-def register_request(command: Mapping[str, Any]) -> Request:
+def register_request(command: Mapping[str, Any], guards: Iterable[Guard] | None = None) -> Request:
     """Returns the request for a `register_command` that is sent alone."""
     path = name_path(command["name"]) + ("?takeover=true" if "takeover" in command else "")
     body = {"owner": command["owner"], "meta": command["meta"]}
+    if guards is not None:
+        body["guards"] = guard_bodies(guards)
 
     headers = {}
     if "if_match" in command:
@@ -125,3 +134,14 @@ def register_request(command: Mapping[str, Any]) -> Request:
     if "if_none_match" in command:
         headers["If-None-Match"] = "*"
     return Request("PUT", path, body, headers)
+
+
+def guard_bodies(guards: Iterable[Guard]) -> list[dict[str, Any]]:
+    """Returns the field `guards`. A server rejects a guard without exactly one condition."""
+    bodies = []
+    for guard in guards:
+        token = None if guard.token is None else str(guard.token)
+        bodies.append(
+            {"name": guard.name, "token": token, "revision": guard.revision, "absent": guard.absent}
+        )
+    return bodies

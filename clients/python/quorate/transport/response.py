@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
 from ..entries import Entry
-from ..errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
+from ..errors import Error, GuardFailed, NoAnswer, NotApplied, OutcomeUnknown, Refused
 from .connection import TransportError
 from .http import EventStream
 from .request import Request
@@ -144,6 +144,10 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
     position = response.headers.get("quorate-revision")
     if (position and response.status < 500) or body["code"] == "queued":
         rejection = Refused(*description, retryable)
+        if body["code"] == "guard_failed":
+            rejection = GuardFailed(*description, retryable)
+            rejection.guard = body.get("guard", "")
+        rejection.command = body.get("command")
         rejection.current = current
         rejection.position = position
         return rejection
