@@ -41,6 +41,9 @@ defmodule Quorate do
   - `:endpoints`: the servers, as URLs or `"host:port"`. The short form means https with `:ssl`,
     or with an access token if the host is another machine. `http://` with `:ssl` is an error.
     Each address of a host counts as a server, and the client fails over between them.
+    Without this option, the client takes those that it lacks from the variables of the commands:
+    `QUORATE_ENDPOINTS`, `QUORATE_CLUSTER_ID`, `QUORATE_CREDENTIAL_FILE` or `QUORATE_CREDENTIAL`,
+    `QUORATE_TLS_ROOTS`, and `QUORATE_TLS_CERT` with `QUORATE_TLS_KEY`. It ignores `QUORATE_MODE`.
   - `:cluster_id`: the id that `quorate cluster` shows. Servers of other clusters then reject each
     request, and the client fails over. By default, or with `""`, any cluster is accepted.
   - `:mode`: `:cp` (default) or `:ap`.
@@ -76,15 +79,17 @@ defmodule Quorate do
 
   # The internals, in reading order. Each of these modules introduces its own parts.
   #
-  # - `Key`, `Name`, `ClientConfig`: the client that a key refers to, and the name's encoding.
+  # - `Key`, `Name`: the client that a key refers to, and the name's encoding.
+  # - `ClientConfig`, `Variables`: the options of a client.
   # - `Client`: requests and failover. They run in the caller, within the bounds of `Limiter`.
   # - `Entry`, `Renewer`: the entries of local processes, and the process that keeps them alive.
   # - `Validity`, `Guard`: a name's deadline, and the process that enforces it.
+  # - `Record`, `Transaction`: entries that belong to no process, and writes with guards.
   # - `Place`: a process that waits in the queue of a name.
   # - `Watcher`, `Feed`: watches, and the streams that they share.
 
   alias Quorate.{Client, ClientConfig, Clock, Entry, Key, Limiter, Log, Meta, Name, Owner}
-  alias Quorate.{ProcessTree, Record, Release, Renewer, Watcher}
+  alias Quorate.{ProcessTree, Record, Release, Renewer, Transaction, Watcher}
 
   @typedoc """
   A name or a group, which can be any term. The registry stores strings unchanged, and encodes other
@@ -111,9 +116,13 @@ defmodule Quorate do
   """
   @type meta :: map
 
-  @typedoc "A registry entry: a `:name` with its `:owner`, or a `:member` of a `:group`."
+  @typedoc """
+  A registry entry: a `:name` with its `:owner`, or a `:member` of a `:group`. The `:cause` and
+  `:credential` appear only in a `t:change/0`.
+  """
   @type entry :: %{
-          optional(:name | :owner | :group | :member) => String.t(),
+          optional(:name | :owner | :group | :member | :credential) => String.t(),
+          optional(:cause) => cause,
           meta: meta,
           lease: String.t() | nil,
           token: pos_integer | String.t(),
@@ -122,9 +131,40 @@ defmodule Quorate do
 
   @typedoc """
   A step that keeps a copy of some entries current. `:put` adds or replaces the entry of a name or
-  a member, `:delete` removes it if the copy has it, and `:reset` empties the copy.
+  a member, `:delete` removes it if the copy has it, and `:reset` empties the copy. In `cp`, the
+  deleted entry of a name with a lease has the `:cause`, and any `:credential`, of `t:past_grant/0`.
   """
   @type change :: {:put | :delete, entry} | :reset
+
+  @typedoc "A condition of a write in `cp`. A name without a client is one at the write's client."
+  @type guard :: {key, [token: pos_integer] | [revision: String.t()] | :absent}
+
+  @typedoc "A command of `transact/2`. Its entries belong to no process, and have no lease."
+  @type command ::
+          {:put, key, owner :: String.t(), meta}
+          | {:delete, key}
+          | {:join, key, member :: String.t(), meta}
+          | {:leave, key, member :: String.t()}
+
+  @typedoc "The guard that does not hold, with the entry of its name."
+  @type guard_failed :: {:guard_failed, key, entry | nil}
+
+  @typedoc "The party that has ended a grant: its holder, its lease's timer, or another client."
+  @type cause :: :release | :expiry | :intervention
+
+  @typedoc """
+  A registration with a lease that has ended. `:reason` is `"unregistered"`, `"lease_revoked"`,
+  `"lease_expired"` or `"replaced"`, and `:credential` is that of the request that ended it.
+  """
+  @type past_grant :: %{
+          owner: String.t(),
+          token: pos_integer,
+          since: DateTime.t(),
+          until: DateTime.t(),
+          cause: cause,
+          reason: String.t(),
+          credential: String.t() | nil
+        }
 
   @doc "Returns a child specification. List the client before the processes that use it."
   def child_spec(options) do
@@ -258,23 +298,68 @@ defmodule Quorate do
   With `if_match: revision` the entry has to be unchanged since that revision, and with
   `if_match: :absent` the name has to be free. Without a condition, it has to be free or belong
   to `owner`. Otherwise this returns `{:error, :conflict}`. Conditions are atomic only in `cp`.
-  The option `:timeout` is that of `lookup/2`.
+  In `cp`, each `t:guard/0` in `:guards` has to hold too. The option `:timeout` is that of
+  `lookup/2`.
 
   Exits with `{:quorate, :unknown, why}` if the write may have been applied. After any other failure
   it was certainly not applied.
   """
-  @spec put(key, String.t(), meta, if_match: String.t() | :absent, timeout: pos_integer) ::
-          {:ok, entry} | {:error, :conflict}
+  @spec put(key, String.t(), meta,
+          if_match: String.t() | :absent,
+          guards: [guard],
+          timeout: pos_integer
+        ) :: {:ok, entry} | {:error, :conflict | guard_failed}
   def put(key, owner, meta, options \\ []) when is_binary(owner) do
     {config, _, name} = split(key)
-    options = Keyword.validate!(options, [:if_match, :timeout])
+    options = Keyword.validate!(options, [:if_match, :guards, :timeout])
     body = %{owner: owner, meta: Meta.normalize!(meta)}
+    guards = options[:guards] && Transaction.guards!(config, options[:guards])
 
-    case within(config, options[:timeout], &Record.put(&1, name, body, options[:if_match])) do
-      {:ok, entry} -> {:ok, entry}
+    write =
+      if guards,
+        do: &Transaction.put(&1, name, body, options[:if_match], guards),
+        else: &Record.put(&1, name, body, options[:if_match])
+
+    case within(config, options[:timeout], write) do
       :conflict -> {:error, :conflict}
-      {:error, reason} -> fail!(reason)
+      {:error, {_kind, _why} = reason} -> fail!(reason)
+      result -> result
     end
+  end
+
+  @doc """
+  Applies up to 1,000 commands in order, all or none, if each `t:guard/0` in `:guards` holds. The
+  first argument is a list of commands, or `{client, commands}`. This needs `cp`.
+
+  The results are the entry of each `:put` and `:join`, and for each `:delete` and `:leave` whether
+  it has deleted one. If a command is rejected, the error has its index and a code of the HTTP API,
+  such as `"name_taken"`. Exits like `put/4`, and takes its `:timeout`.
+
+  For a process that holds one of the entries, these commands are like those of any other client.
+  """
+  @spec transact([command] | {module, [command]}, guards: [guard], timeout: pos_integer) ::
+          {:ok, [entry | boolean]}
+          | {:error, guard_failed | {:rejected, non_neg_integer, String.t()}}
+  def transact(key, options \\ []) do
+    {config, commands} = Key.split(key)
+    options = Keyword.validate!(options, [:timeout, guards: []])
+    commands = Transaction.commands!(config, commands)
+    guards = Transaction.guards!(config, options[:guards])
+
+    with {:error, {_kind, _why} = reason} <-
+           within(config, options[:timeout], &Transaction.run(&1, commands, guards)),
+         do: fail!(reason)
+  end
+
+  @doc """
+  Returns the latest grants of a name that have ended, oldest first, and its current entry. This
+  needs `cp`. The option `:timeout` is that of `lookup/2`.
+  """
+  @spec history(key, timeout: pos_integer) :: %{past: [past_grant], current: entry | nil}
+  def history(key, options \\ []) do
+    {config, _, name} = split(key)
+    options = Keyword.validate!(options, [:timeout])
+    config |> within(options[:timeout], &Record.history(&1, name)) |> unwrap!()
   end
 
   @doc """

@@ -44,6 +44,21 @@ defmodule ViewTest do
     assert View.changes(view, view.touched) == [:reset, {:put, entry("c")}]
   end
 
+  test "the deletion of an expired name has its cause" do
+    name = %{"name" => "a"}
+
+    ended = %{
+      "kind" => "ended",
+      "entry" => name,
+      "reason" => "lease_expired",
+      "cause" => "expiry"
+    }
+
+    view = %View{} |> View.update("state", %{"entries" => [name]}) |> View.update("synced", %{})
+    view = view |> View.forget_touched() |> View.update("change", %{"changes" => [ended]})
+    assert View.changes(view, view.touched) == [{:delete, %{"name" => "a", "cause" => "expiry"}}]
+  end
+
   test "a stream that ends before its state is complete changes nothing" do
     view = %View{} |> stream("sure", ~w(a b)) |> View.restart() |> View.update("sure", %{})
     view = View.update(view, "state", %{"entries" => [entry("c")]})

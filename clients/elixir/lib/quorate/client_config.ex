@@ -7,7 +7,7 @@ defmodule Quorate.ClientConfig do
   # - Secrets are always wrapped in functions. Many processes keep the config in their state, and
   #   `inspect/1` and crash reports print states, but not what a function has captured.
 
-  alias Quorate.{Input, Reload, Servers}
+  alias Quorate.{Input, Reload, Servers, Variables}
 
   @typedoc """
   The options that `Quorate` documents, with times in ms, and:
@@ -52,7 +52,7 @@ defmodule Quorate.ClientConfig do
   @doc "Validates a client's options, and publishes the resulting config. Raises if they are wrong."
   @spec publish(keyword, limiter: pid, feeds: pid) :: t
   def publish(options, limiter: limiter, feeds: feeds) do
-    options = options |> validate!() |> hide_secrets() |> Map.new()
+    options = options |> validate!() |> hide_secrets() |> Map.new() |> Variables.fill()
     options = Map.update!(options, :credential_file, &(&1 && &1.()))
     check_paths!([credential_file: options.credential_file] ++ options.ssl.())
     credential = credential!(options)
@@ -141,11 +141,13 @@ defmodule Quorate.ClientConfig do
     if endpoints == [] or nil in endpoints do
       raise ArgumentError,
             ~s(Quorate: endpoints has to be a list such as ["http://10.0.0.1:7401"], ) <>
-              "without a user, password, path or query"
+              "without a user, password, path or query. If you omit it, set QUORATE_ENDPOINTS"
     end
 
     with %{url: url} when has_tls <- Enum.find(endpoints, &(not &1.tls)) do
-      raise ArgumentError, "Quorate: #{url} would ignore :ssl: write https://, or omit the option"
+      raise ArgumentError,
+            "Quorate: #{url} would ignore :ssl or the QUORATE_TLS_ variables: " <>
+              "write https://, or omit them"
     end
 
     endpoints

@@ -17,6 +17,15 @@ defmodule Quorate.Key do
 
   def split(name), do: {default_client!(name), name}
 
+  @doc "Returns `{client, name}` if the key begins with a known client, or else `{nil, key}`."
+  @spec split_known(Quorate.key()) :: {module | nil, Quorate.name()}
+  def split_known({client, _name} = key) do
+    is_known = ClientConfig.alias?(client) and is_struct(ClientConfig.lookup(client))
+    if is_known, do: key, else: {nil, key}
+  end
+
+  def split_known(name), do: {nil, name}
+
   defp split_at_alias({client, name} = key) do
     case ClientConfig.lookup(client) do
       %ClientConfig{} = config ->

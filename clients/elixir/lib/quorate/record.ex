@@ -4,7 +4,8 @@ defmodule Quorate.Record do
 
   alias Quorate.{Client, Clock, Entry}
 
-  @fields [:name, :owner, :group, :member, :meta, :lease, :token, :revision]
+  @fields ~w(name owner group member meta lease token revision cause credential)a
+  @causes Map.new([:release, :expiry, :intervention], &{Atom.to_string(&1), &1})
   # Maximum number of names that a server looks up in one request.
   @names_max 1_000
 
@@ -12,8 +13,12 @@ defmodule Quorate.Record do
   def parse(config, json) do
     present = Enum.filter(@fields, &Map.has_key?(json, Atom.to_string(&1)))
     entry = Map.new(present, &{&1, json[Atom.to_string(&1)]})
+    entry = Map.replace_lazy(entry, :cause, &cause/1)
     %{entry | token: token(config, entry.token)}
   end
+
+  # A later release of the servers may have further causes.
+  defp cause(text), do: Map.get(@causes, text, text)
 
   @doc "Converts a fencing token, so that those of `cp` compare as numbers."
   def token(%{mode: :cp}, text), do: String.to_integer(text)
@@ -61,12 +66,34 @@ defmodule Quorate.Record do
          do: {:ok, [value | values]}
   end
 
-  @doc "Writes a name without a lease. Returns `{:ok, entry}`, `:conflict` or an error."
+  @doc "Returns `{:ok, history}`; see `Quorate.history/2`."
+  def history(config, name) do
+    case Client.call(config, "GET", Entry.path({:name, name}) <> "/history?") do
+      {:ok, 200, %{"past" => past, "current" => current}} ->
+        past = Enum.map(past, &past_grant(config, &1))
+        {:ok, %{past: past, current: current && parse(config, current)}}
+
+      other ->
+        Client.failure(other)
+    end
+  end
+
+  defp past_grant(config, json) do
+    {:ok, since, _offset} = DateTime.from_iso8601(json["registered_at"])
+    {:ok, until, _offset} = DateTime.from_iso8601(json["ended_at"])
+    Map.merge(parse(config, json), %{since: since, until: until, reason: json["reason"]})
+  end
+
+  @doc """
+  Writes a name without a lease. Returns `{:ok, entry}`, `:conflict`, `{:guard_failed, problem}` or
+  an error.
+  """
   def put(config, name, body, if_match) do
     path = Entry.path({:name, name}) <> "?"
 
     case Client.call(config, "PUT", path, body, headers: condition(if_match)) do
       {:ok, status, json} when status in [200, 201] -> {:ok, parse(config, json)}
+      {:ok, _status, %{"code" => "guard_failed"} = problem} -> {:guard_failed, problem}
       {:ok, status, _} when status in [409, 412] -> :conflict
       other -> Client.failure(other)
     end

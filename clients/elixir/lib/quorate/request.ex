@@ -58,6 +58,9 @@ defmodule Quorate.Request do
     %{request | may_be_resent: harmless_when_late?(request, body, is_fenced)}
   end
 
+  # The first attempt may have broken its own guard, and a rejection would hide that.
+  defp harmless_when_late?(_request, %{guards: _}, _is_fenced), do: false
+
   defp harmless_when_late?(request, body, is_fenced) do
     [path, query] = String.split(request.path, "?", parts: 2)
     query = URI.decode_query(query)

@@ -94,6 +94,8 @@ defmodule Quorate.View do
 
   defp change(%{"kind" => kind, "entry" => entry} = change, view) when kind in ~w(ended left) do
     key = key(entry)
+    # Only `cp` has these fields, and it retains no entry, so they appear only in a deletion.
+    ending = Map.take(change, ["cause", "credential"])
 
     case {:gb_trees.take_any(key, view.shown), change["reason"]} do
       {:error, _} ->
@@ -101,10 +103,10 @@ defmodule Quorate.View do
 
       # The holder may be renewing its lease at servers that this server cannot reach.
       {{old, shown}, "lease_expired"} ->
-        %{view | shown: shown, missing: Map.put(view.missing, key, old)}
+        %{view | shown: shown, missing: Map.put(view.missing, key, Map.merge(old, ending))}
 
       {{old, shown}, _} ->
-        %{view | shown: shown, touched: merge(view.touched, %{key => old})}
+        %{view | shown: shown, touched: merge(view.touched, %{key => Map.merge(old, ending)})}
     end
   end
 
