@@ -211,3 +211,37 @@ func TestH13ConcurrentCallsShareRequestsAndKeepTheirOwnResults(t *testing.T) {
 		t.Fatalf("the calls have not shared requests:\n%v", &link.requests)
 	}
 }
+
+func TestH13OnlyABusyClientPrefersTheLeader(t *testing.T) {
+	_, name := begin(t)
+	// The links play the two roles, so that an election cannot change them.
+	var links []*link
+	for _, status := range []int{http.StatusTemporaryRedirect, http.StatusOK} {
+		link := newLink(t, shared.urls[0])
+		link.intercept(func(w http.ResponseWriter, m *message) bool {
+			if !m.URL.Query().Has("forward") {
+				time.Sleep(20 * time.Millisecond)
+				return false
+			}
+			w.Header().Set("Quorate-Revision", "1")
+			respond(status, "{}")(w, m)
+			return true
+		})
+		links = append(links, link)
+	}
+	follower, leader := links[0], links[1]
+	c := connect(t, Config{}, follower.url, leader.url)
+	failsWith(t, errorOf(c.Whereis(background, name)), ErrNotFound)
+	equal(t, leader.requests.String(), "")
+
+	until(t, "lookups go to the leader", func() bool {
+		errs := make(chan error)
+		for range 2 * busyCallsMin {
+			go func() { errs <- errorOf(c.Whereis(background, name)) }()
+		}
+		for range 2 * busyCallsMin {
+			failsWith(t, <-errs, ErrNotFound)
+		}
+		return leader.count("/lookup") > 0
+	})
+}

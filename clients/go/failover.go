@@ -1,9 +1,9 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"slices"
-	"sync/atomic"
 	"time"
 )
 
@@ -20,7 +20,7 @@ const (
 // attempts is the state of one call (protocol H9, H10).
 //
 // The deadline never moves. Every timeout and pause is taken from what is left, so the call ends by
-// its deadline however many servers fail.
+// its deadline however many servers fail. Only one goroutine at a time uses the fields that change.
 type attempts struct {
 	client   *Client
 	request  *request
@@ -36,13 +36,7 @@ type attempts struct {
 	needsProbes bool
 	hasTimedOut bool
 	longest     time.Duration
-
-	// slow has the hedged attempts that were still under way when the next server was asked.
-	slow []chan *response
-	// decisive is the first response to a hedged attempt that ends the call. Whoever sets it calls
-	// cancelOthers, which interrupts whatever the call is waiting for.
-	decisive     atomic.Pointer[response]
-	cancelOthers context.CancelFunc
+	isOutOfTime bool
 }
 
 // call sends a request to one server after another, until it has a result, or another attempt would
@@ -74,8 +68,8 @@ func (c *Client) call(ctx context.Context, r *request) (*response, error) {
 	}
 	a.cursor = cursor{servers: c.servers, current: a.first}
 
-	result, isOutOfTime := a.run(ctx)
-	if result != nil && (result.failure == nil || result.failure.isFinal()) {
+	result := a.run(ctx)
+	if result != nil && result.isDecisive() {
 		c.servers.move(a.first, result.server, "the previous one has failed")
 		if isBusy {
 			c.servers.leader.noteResponse(result.server)
@@ -92,7 +86,7 @@ func (c *Client) call(ctx context.Context, r *request) (*response, error) {
 	case ctx.Err() != nil:
 		err.because(contextErrors(ctx)...)
 		err.isUnavailable = ctx.Err() == context.DeadlineExceeded
-	case isOutOfTime:
+	case a.isOutOfTime:
 		err.because(context.DeadlineExceeded)
 		err.isUnavailable = true
 	case a.isMisdirected():
@@ -103,47 +97,30 @@ func (c *Client) call(ctx context.Context, r *request) (*response, error) {
 
 // run makes the attempts. It returns the result of the last one that counts, or nil if it has made
 // none.
-func (a *attempts) run(ctx context.Context) (last *response, isOutOfTime bool) {
-	if a.request.resend >= resendHedged {
-		ctx, a.cancelOthers = context.WithCancel(ctx)
-		defer a.cancelOthers()
+func (a *attempts) run(ctx context.Context) (last *response) {
+	for isOver := false; !isOver && ctx.Err() == nil; {
+		last, isOver = a.tryCurrent(ctx)
+		isOver = isOver || last.failure == nil || !a.prepareRetry(ctx, last.failure)
+	}
+	return last
+}
+
+// prepareRetry records a failure, and waits for the next server's turn. It returns false if no
+// attempt may follow.
+func (a *attempts) prepareRetry(ctx context.Context, f *failure) bool {
+	if f.err != context.Canceled || f.mayBeApplied {
+		a.failures.record(f)
+	}
+	a.needsProbes = f.err == errTimedOut
+	a.hasTimedOut = a.hasTimedOut || a.needsProbes
+	if !a.mayResend(f) {
+		a.isOutOfTime = f.err == errTimedOut
+		return false
 	}
 
-	for ctx.Err() == nil {
-		last = a.tryCurrent(ctx)
-		f := last.failure
-		if f == nil {
-			return last, false
-		}
-		if f.err != context.Canceled || f.mayBeApplied {
-			a.failures.record(f)
-		}
-		a.needsProbes = f.err == errTimedOut
-		a.hasTimedOut = a.hasTimedOut || a.needsProbes
-
-		if !a.mayResend(f) {
-			isOutOfTime = f.err == errTimedOut
-			break
-		}
-		pause := a.advance(f.Code == codeOverloaded && a.request.resend != resendPromptly)
-		if pause >= a.left() {
-			isOutOfTime = true
-			break
-		}
-		sleep(ctx, pause)
-	}
-
-	// No new attempt follows, but a slow one may still succeed. Each ends by the deadline.
-	for _, slow := range a.slow {
-		<-slow
-	}
-	if decisive := a.decisive.Load(); decisive != nil {
-		if decisive.failure != nil && decisive != last {
-			a.failures.record(decisive.failure)
-		}
-		return decisive, false
-	}
-	return last, isOutOfTime
+	pause := a.advance(f.Code == codeOverloaded && a.request.resend != resendPromptly)
+	a.isOutOfTime = pause >= a.left()
+	return !a.isOutOfTime && sleep(ctx, pause)
 }
 
 func (a *attempts) left() time.Duration {
@@ -165,8 +142,9 @@ func (a *attempts) isMisdirected() bool {
 		!slices.ContainsFunc(a.failures.byServer, isOtherFailure)
 }
 
-// tryCurrent makes one attempt, at the current server unless probes choose a later one.
-func (a *attempts) tryCurrent(ctx context.Context) *response {
+// tryCurrent makes one attempt, at the current server unless probes choose a later one. isOver is
+// true if the attempt was hedged, and so all further attempts have been made too.
+func (a *attempts) tryCurrent(ctx context.Context) (result *response, isOver bool) {
 	// A rejection becomes final only after every server was asked, so none may be skipped.
 	isConfirming := a.failures.asked > 0
 	if a.needsProbes && !isConfirming && !a.replacesProbe() {
@@ -184,7 +162,7 @@ func (a *attempts) tryCurrent(ctx context.Context) *response {
 		silent = s.probe(ctx, a.share())
 	}
 	if silent != nil {
-		return &response{server: s, failure: silent}
+		return &response{server: s, failure: silent}, false
 	}
 
 	if a.request.resend >= resendHedged {
@@ -197,7 +175,7 @@ func (a *attempts) tryCurrent(ctx context.Context) *response {
 	if !hasOneChance {
 		deadline = began.Add(a.share())
 	}
-	result := a.client.attempt(ctx, s, a.request, deadline)
+	result = a.client.attempt(ctx, s, a.request, deadline)
 
 	if a.request.wait == 0 {
 		took := time.Since(began)
@@ -206,7 +184,7 @@ func (a *attempts) tryCurrent(ctx context.Context) *response {
 			a.servers.writeTime.Store(int64(took))
 		}
 	}
-	return result
+	return result, false
 }
 
 func (a *attempts) chooseByProbes(ctx context.Context) {
@@ -249,35 +227,44 @@ func (a *attempts) replacesProbe() bool {
 	return isKeepAlive && a.hasTimedOut && untried > 1 && a.failures.asked == 0
 }
 
-// hedge starts an attempt that may run until the deadline, and waits only for its share. A client
-// that cancelled each slow attempt might never get a response on a slow network.
-func (a *attempts) hedge(ctx context.Context, s *server) *response {
+// hedge makes an attempt that may run until the deadline. If it outlasts its share, another
+// goroutine continues the call meanwhile. A client that cancelled each slow attempt might never get
+// a response on a slow network.
+func (a *attempts) hedge(ctx context.Context, s *server) (result *response, isOver bool) {
 	headStart := a.share()
 	if headStart >= a.left() {
-		return a.client.attempt(ctx, s, a.request, a.deadline)
+		return a.client.attempt(ctx, s, a.request, a.deadline), false
 	}
 
-	done := make(chan *response, 1)
-	go func() {
-		result := a.client.attempt(ctx, s, a.request, a.deadline)
-		isDecisive := result.failure == nil || result.failure.isFinal()
-		isFirst := isDecisive && a.decisive.CompareAndSwap(nil, result)
-		done <- result
-		if isFirst {
-			a.cancelOthers()
-		}
-	}()
-
-	timer := time.NewTimer(headStart)
-	defer timer.Stop()
-	select {
-	case result := <-done:
-		return result
-	case <-timer.C:
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	others := make(chan *response, 1)
+	timer := time.AfterFunc(headStart, func() {
 		s.distrustConnections()
-		a.slow = append(a.slow, done)
-		return s.failed(errTimedOut, true)
+		last := s.failed(errTimedOut, true)
+		if a.prepareRetry(ctx, last.failure) {
+			last = cmp.Or(a.run(ctx), last)
+		}
+		if last.isDecisive() {
+			cancel()
+		}
+		others <- last
+	})
+
+	result = a.client.attempt(ctx, s, a.request, a.deadline)
+	if timer.Stop() {
+		return result, false
 	}
+	if !result.isDecisive() {
+		return <-others, true
+	}
+
+	cancel()
+	<-others
+	if result.failure != nil {
+		a.failures.record(result.failure)
+	}
+	return result, true
 }
 
 // prepareNextCall gives the next call a better start than this failed one had.

@@ -3,6 +3,8 @@ package quorate
 import (
 	"context"
 	"net/http"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -129,6 +131,38 @@ func TestH10ACallWaitsForOnlyOneSilentServer(t *testing.T) {
 			equal(t, silent[0].count("\n"), asked)
 		})
 	}
+}
+
+func TestH10ASlowResponseStillCounts(t *testing.T) {
+	direct, name := begin(t)
+	must(direct.Register(background, name, "a"))
+	slow := newLink(t, shared.urls[0])
+	silent := newLink(t, "")
+	silent.isSilent.Store(true)
+	slow.intercept(func(http.ResponseWriter, *message) bool {
+		return !eventually(func() bool { return silent.count("/v1/") > 0 })
+	})
+
+	c := connect(t, Config{Timeout: 6 * time.Second}, slow.url, silent.url)
+	equal(t, must(c.Whereis(background, name)).Owner, "a")
+	equal(t, slow.count("/v1/"), 1)
+}
+
+func TestAHostNameIsResolvedAndItsAddressesAreKept(t *testing.T) {
+	_, name := begin(t)
+	c := connect(t, Config{}, strings.Replace(shared.urls[0], "127.0.0.1", "localhost", 1))
+	must(c.Register(background, name, "a"))
+	until(t, "the client has the address", func() bool {
+		return slices.ContainsFunc(c.servers.ring(), func(s *server) bool {
+			return "http://"+s.address == shared.urls[0]
+		})
+	})
+
+	// This is the result of a lookup that has failed.
+	addresses := c.servers.ring()
+	addresses[0].setAddresses(nil)
+	equal(t, slices.Equal(c.servers.ring(), addresses), true)
+	equal(t, must(c.Whereis(background, name)).Owner, "a")
 }
 
 func TestC6ALateAttemptNeverUndoesALaterWrite(t *testing.T) {

@@ -70,7 +70,7 @@ type Lease struct {
 }
 
 // NewLease creates a lease in the mode cp. Its entries are deleted about ttl after this process has
-// died. The context applies only to this call.
+// died. The context applies only to this call. The cluster needs version 4.
 func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 	const call = "create a lease"
 	if c.mode != CP {

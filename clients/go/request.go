@@ -133,6 +133,11 @@ type response struct {
 	incarnation int64
 }
 
+// isDecisive returns whether no other attempt can improve on this result.
+func (result *response) isDecisive() bool {
+	return result.failure == nil || result.failure.isFinal()
+}
+
 // failed returns the result of an attempt that has got no valid response.
 func (s *server) failed(err error, mayBeApplied bool) *response {
 	return &response{server: s, failure: &failure{server: s, err: err, mayBeApplied: mayBeApplied}}
