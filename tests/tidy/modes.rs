@@ -8,6 +8,7 @@ const SAMPLES: &[&str] = &[
     "clients/elixir/README.md",
     "clients/python/README.md",
     "deploy",
+    "docs/clients/go.md",
     "docs/clients/other-languages.md",
     "docs/guides",
     "docs/operations/agents.md",

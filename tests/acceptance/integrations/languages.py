@@ -1,30 +1,16 @@
-"""Builds the programs of docs/clients/other-languages.md with the documented commands."""
+"""Starts the programs of docs/clients/other-languages.md with the documented commands."""
 
-import os
 import shlex
 import tempfile
 from pathlib import Path
 
-from extras import conda_package
-from harness import TIMEOUT
+from harness import doc_block
 
 PAGE = "docs/clients/other-languages.md"
 
 
-def go_environment():
-    go = conda_package("go-nocgo", "1.26.3")
-    return {"PATH": f"{go}/bin:{os.environ['PATH']}", "GOCACHE": f"{go}/cache", "CGO_ENABLED": "0"}
-
-
-def build(box, sources, commands, env):
-    """Saves the sources, and runs all commands but the last. Returns a function that starts that one."""
+def start(box, file, source, env=None):
+    """Saves a source file, and starts the command that the page has for it."""
     directory = Path(tempfile.mkdtemp(dir=box.dir))
-    for file, source in sources.items():
-        (directory / file).write_text(source)
-
-    *steps, command = map(shlex.split, commands.replace("\\\n", "").splitlines())
-    for step in steps:
-        compiler = box.start("env", *step, env=env, cwd=directory)
-        # Go's first build compiles the standard library.
-        assert compiler.popen.wait(10 * TIMEOUT) == 0, compiler.output()
-    return lambda: box.start("env", *command, env=env, cwd=directory)
+    (directory / file).write_text(source)
+    return box.start("env", *shlex.split(doc_block("sh", file, page=PAGE)), env=env, cwd=directory)

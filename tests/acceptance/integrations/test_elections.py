@@ -1,16 +1,12 @@
-"""Runs the elections of docs/clients/other-languages.md.
+"""Runs the election of docs/clients/other-languages.md.
 
-Their ports are changed, and a step of their work lasts until the test sends a line.
+A step of its work lasts until the test sends a line.
 """
 
-import json
-import os
 import re
-import zipfile
-from pathlib import Path
 
 from harness import TIMEOUT, Cluster, ProgramTest, doc_block, http, throughout, until
-from languages import PAGE, build, go_environment
+from languages import PAGE, start
 
 STEPS = 10
 TTL = 10
@@ -34,38 +30,40 @@ def take_step(process):
     assert process.is_running(), process.output()
 
 
-class Election:
-    """The tests for one program, whose `build` returns a function that starts it."""
+def start_candidate(box, urls, **variables):
+    work = {"Thread.sleep(1000); // Do your work here.": "System.in.read();"}
+    source = doc_block("java", "class Election", work, PAGE)
+    return start(box, "Election.java", source, {"QUORATE_ENDPOINTS": ",".join(urls), **variables})
 
+
+class Election(ProgramTest):
     def setUp(self):
         self.cluster = Cluster(self.box)
-        self.urls = {f"http://127.0.0.1:740{node}": self.cluster.url(node) for node in self.cluster.ids}
         self.name = f"{self.cluster.url(1)}/v1/cp/names/scheduler"
-        self.start = self.build()
 
-    def go_election(self):
-        work = {"time.Sleep(time.Second) // Do your work here.": "fmt.Scanln()"}
-        return doc_block("go", "func campaign", self.urls | work, PAGE)
+    def start(self):
+        return start_candidate(self.box, self.cluster.urls)
 
     def assert_no_lease_is_left(self):
         self.assertEqual(http(f"{self.cluster.url(1)}/v1/cp/leases").json()["leases"], [])
 
-    def test_one_candidate_leads_until_it_loses_the_name(self):
+    def test_the_first_in_the_queue_leads_until_it_loses_the_name(self):
         # The test holds the name until both candidates are running, however slowly they start.
         http(self.name, "PUT", {"owner": "test"})
-        candidates = [self.start(), self.start()]
-        until("both wait", lambda: all("409" in each.output() for each in candidates))
+        first = self.start()
+        until("the first waits", lambda: "waiting in the queue" in first.output())
+        second = self.start()
+        until("the second waits", lambda: "waiting in the queue" in second.output())
         http(self.name, "DELETE")
 
-        first = until("one leads", lambda: next(filter(tokens, candidates), None))
-        [second] = [each for each in candidates if each is not first]
+        until("the first leads", lambda: tokens(first))
         take_step(first)
         throughout(2, lambda: self.assertEqual(tokens(second), []))
 
         http(self.name, "DELETE")
         end_step(first)
         self.assertEqual(first.popen.wait(TIMEOUT), 1)
-        self.assertRegex(first.output(), "no longer the leader: .*412")
+        self.assertRegex(first.output(), "keepalive.* was rejected: .*412")
 
         for _ in range(STEPS):
             end_step(second)
@@ -110,42 +108,35 @@ class Election:
         self.assert_no_lease_is_left()
 
 
-class Go(Election, ProgramTest):
-    def build(self):
-        sources = {"election.go": self.go_election(), "requests.go": doc_block("go", "func request", page=PAGE)}
-        return build(self.box, sources, doc_block("sh", "requests.go", page=PAGE), go_environment())
+class Secured(ProgramTest):
+    def certificate(self, name):
+        """Returns the path of a self-signed certificate, whose key is in `NAME.key`."""
+        flags = ["-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", f"{name}.key", "-out", name]
+        flags += ["-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1"]
+        self.box.run("openssl", "req", *flags)
+        return str(self.box.dir / name)
 
+    def test_a_candidate_needs_the_right_ca_and_access_token(self):
+        roots = self.certificate("server")
+        created = self.box.run("quorate", "credential", "new", "java", "--write", "scheduler")
+        token, line = created.stdout.splitlines()
+        address = f"127.0.0.1:{self.box.port()}"
+        flags = ["--http", address, "--peer", f"127.0.0.1:{self.box.port()}"]
+        flags += ["--tls-cert", roots, "--tls-key", f"{roots}.key"]
+        flags += ["--credentials", self.box.write("credentials", line), "--allow-open-peer-port"]
+        self.box.start("quorate", "serve", *flags)
 
-class Java(Election, ProgramTest):
-    def build(self):
-        work = {"Thread.sleep(1000); // Do your work here.": "System.in.read();"}
-        sources = {"Election.java": doc_block("java", "class Election", self.urls | work, PAGE)}
-        return build(self.box, sources, doc_block("sh", "Election.java", page=PAGE), None)
+        def candidate(roots, token):
+            file = str(self.box.write(f"token-{len(self.box.processes)}", f"{token}\n"))
+            variables = {"QUORATE_TLS_ROOTS": roots, "QUORATE_CREDENTIAL_FILE": file}
+            return start_candidate(self.box, [f"https://{address}"], **variables)
 
-
-class GeneratedGo(Election, ProgramTest):
-    def build(self):
-        sources = {"election.go": self.go_election(), "generated.go": doc_block("go", "func api", page=PAGE)}
-        commands = doc_block("sh", "generated.go", {"http://127.0.0.1:7401": self.cluster.url(1)}, PAGE)
-
-        env = go_environment()
-        env["PATH"] += f":{os.environ['QUORATE_PROGRAMS']}/generator/bin"
-        env |= {"GOPROXY": self.module_proxy().as_uri(), "GOSUMDB": "off"}
-        env |= {"GOMODCACHE": str(self.box.dir / "modules"), "GOFLAGS": "-modcacherw"}
-        return build(self.box, sources, commands, env)
-
-    def module_proxy(self):
-        """Returns a directory that serves Debian's copy of the generated client's only dependency."""
-        module = "gopkg.in/validator.v2"
-        version = "v2.0.0"
-        versions = self.box.dir / "proxy" / module / "@v"
-        versions.mkdir(parents=True)
-        (versions / "list").write_text(version)
-        (versions / f"{version}.info").write_text(json.dumps({"Version": version}))
-        (versions / f"{version}.mod").write_text(f"module {module}")
-
-        with zipfile.ZipFile(versions / f"{version}.zip", "w") as archive:
-            for file in Path("/usr/share/gocode/src", module).glob("*.go"):
-                if not file.name.endswith("_test.go"):
-                    archive.write(file, f"{module}@{version}/{file.name}")
-        return self.box.dir / "proxy"
+        leader = candidate(roots, token)
+        until("it leads", lambda: tokens(leader))
+        for rejected, reason in [
+            (candidate(roots, "wrong"), "unauthorized"),
+            (candidate(self.certificate("other"), token), "SSLHandshakeException"),
+        ]:
+            self.assertEqual(rejected.popen.wait(TIMEOUT), 1)
+            self.assertIn(reason, rejected.output())
+            self.assertNotIn("trying another server", rejected.output())

@@ -5,7 +5,7 @@ import signal
 
 from extras import conda_package
 from harness import TIMEOUT, Agent, Cluster, Consul, ProgramTest, doc_block, http, throughout, until
-from languages import PAGE, build, go_environment
+from languages import PAGE, start
 
 
 class Examples:
@@ -15,7 +15,7 @@ class Examples:
         """Starts an instance of an example. Returns its process and its address."""
         port = self.box.port()
         source = doc_block(language, "register", {8500: self.agent.port, 8000: port}, PAGE)
-        return build(self.box, {file: source}, doc_block("sh", file, page=PAGE), env)(), f"127.0.0.1:{port}"
+        return start(self.box, file, source, env), f"127.0.0.1:{port}"
 
     def registered(self):
         services = http(f"{self.agent.url}/v1/agent/services").json().values()
@@ -46,9 +46,6 @@ class Examples:
         # A JVM reports the signal even after its shutdown hooks have run.
         self.assertEqual(first.popen.wait(TIMEOUT), 128 + signal.SIGTERM if language == "java" else 0)
         self.assertEqual(first.output(), "")
-
-    def test_go(self):
-        self.check("go", "web.go", go_environment())
 
     def test_java(self):
         self.check("java", "Web.java")
