@@ -68,7 +68,7 @@ func TestAWriteThatReachesNoServerIsNotApplied(t *testing.T) {
 	_, name := begin(t)
 	silent := newLink(t, "")
 	silent.isSilent.Store(true)
-	c := connect(t, Config{Timeout: 300 * time.Millisecond}, reserveAddress(), silent.url)
+	c := connect(t, Config{Timeout: 3 * time.Second}, reserveAddress(), silent.url)
 	_, err := c.Register(background, name, "a")
 	failsWith(t, err, ErrNotApplied, ErrUnavailable)
 	contains(t, err, "connection refused")

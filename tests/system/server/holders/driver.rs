@@ -68,7 +68,7 @@ pub struct Row {
     mode: Mode,
     role: Role,
     scenario: String,
-    columns: &'static [Program],
+    columns: Vec<Program>,
     schedule: Schedule,
     servers: usize,
     script: Box<dyn Fn(&mut Run) + Sync>,
@@ -81,14 +81,14 @@ impl Row {
     pub fn new(
         role: Role,
         scenario: &str,
-        columns: &'static [Program],
+        columns: &[Program],
         script: impl Fn(&mut Run) + Sync + 'static,
     ) -> Self {
         Self {
             mode: Mode::Cp,
             role,
             scenario: scenario.to_owned(),
-            columns,
+            columns: columns.to_vec(),
             schedule: Schedule::OwnCluster,
             servers: SERVERS,
             script: Box::new(script),
@@ -120,7 +120,7 @@ impl Row {
 
     /// Returns the selected columns, with one list for each cluster.
     fn selected_clusters(&self) -> Vec<Vec<Program>> {
-        let mut columns = self.columns.to_vec();
+        let mut columns = self.columns.clone();
         if let Ok(selected) = env::var("QUORATE_HOLDERS_COLUMNS") {
             columns.retain(|column| selected.split(',').any(|name| name == column.name()));
         }
@@ -131,7 +131,7 @@ impl Row {
         match self.schedule {
             Schedule::OwnCluster | Schedule::Alone => columns.chunks(1).map(Vec::from).collect(),
             Schedule::SharedCluster | Schedule::LargeCluster => vec![columns],
-            Schedule::Mixed => vec![self.columns.to_vec()],
+            Schedule::Mixed => vec![self.columns.clone()],
         }
     }
 
@@ -141,6 +141,9 @@ impl Row {
             let mut run = Run::start(self.mode, self.role, columns, self.servers, seed);
             (self.script)(&mut run);
             run.assert_exclusion();
+            for worker in &run.workers {
+                assert!(!worker.output.text().contains("DATA RACE"), "Go has found a data race");
+            }
             run.cells.clone()
         };
         let builder = thread::Builder::new().name(format!("{} {columns:?}", self.name()));
@@ -166,6 +169,10 @@ pub fn run(mut rows: Vec<Row>) {
     program::run_if_asked();
     rows.retain(|row| !row.selected_clusters().is_empty());
     if rows.is_empty() || lacks("python3") || lacks("elixir") || lacks("curl") {
+        return;
+    }
+    if rows.iter().any(|row| row.selected_clusters().concat().contains(&Program::Go)) && lacks("go")
+    {
         return;
     }
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -198,7 +205,7 @@ pub fn run(mut rows: Vec<Row>) {
 }
 
 fn table(rows: &[Row]) -> String {
-    let columns = BTreeSet::from_iter(rows.iter().flat_map(|row| row.columns));
+    let columns = BTreeSet::from_iter(rows.iter().flat_map(|row| &row.columns));
     let width = rows.iter().map(|row| row.name().len()).max().unwrap_or(0);
     let mut text = format!("\n{:width$}", "seconds");
     text.extend(columns.iter().map(|column| format!("{:>11}", column.name())));

@@ -160,7 +160,7 @@ fn disturb_holder(run: &mut Run, fault_of: impl FnOnce(Program) -> HolderFault) 
     // After a pause, a client may finish the step for which it has already checked its lease.
     // An Elixir process runs briefly before it is stopped.
     let lines = match (fault, program) {
-        (HolderFault::Pause, Program::Rust | Program::Python) => 1,
+        (HolderFault::Pause, Program::Rust | Program::Python | Program::Go) => 1,
         (HolderFault::Pause, Program::Elixir) => usize::MAX,
         _ => 0,
     };

@@ -25,13 +25,13 @@ mod run;
 mod silence;
 mod work;
 
-use quorate_client::Mode::{Ap, Cp};
+use quorate_client::Mode::{self, Ap, Cp};
 
 use self::driver::Row;
 use self::driver::Schedule::{Alone, LargeCluster, Mixed, SharedCluster};
 use self::elections::HolderFault;
 use self::late_writes::Writes;
-use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, Python, Rust};
+use self::programs::Program::{self, Agent, Asyncio, Cli, Elixir, Go, Python, Rust};
 use self::programs::Role::{
     Crowd, Election, Lister, Member, Owner, Reader, Rewriter, Semaphore, Shards, Updater, Writer,
 };
@@ -42,11 +42,21 @@ const LANGUAGES_AND_CLI: &[Program] = &[Cli, Rust, Python, Elixir];
 const LIBRARIES: &[Program] = &[Rust, Python, Asyncio, Elixir];
 const LIBRARIES_AND_CLI: &[Program] = &[Rust, Python, Asyncio, Elixir, Cli];
 
+fn with_go(columns: &[Program]) -> Vec<Program> {
+    [columns, &[Go]].concat()
+}
+
+/// Adds Go to the columns of a row whose programs hold entries, which Go does only in `cp`.
+fn with_go_in_cp(mode: Mode, columns: &[Program]) -> Vec<Program> {
+    if mode == Cp { with_go(columns) } else { columns.to_vec() }
+}
+
 #[test]
 #[ignore = "long: five minutes of faults"]
 fn holders_exclude_each_other_under_faults() {
     let mut rows = vec![
-        Row::new(Election, "all faults", LANGUAGES_AND_CLI, elections::all_faults).on(Mixed),
+        Row::new(Election, "all faults", &with_go(LANGUAGES_AND_CLI), elections::all_faults)
+            .on(Mixed),
         Row::new(Semaphore, "all faults", LANGUAGES_AND_CLI, recipes::shared_permits).on(Mixed),
         Row::new(Shards, "a fifth worker, all faults", LANGUAGES, recipes::shared_pool).on(Mixed),
         Row::new(Shards, "needless moves are detected", &[Rust], recipes::needless_moves),
@@ -96,11 +106,11 @@ fn holders_work_again_after_outages() {
     let members = &[Rust, Python, Elixir, Cli, Agent];
     let mut rows = Vec::new();
     for (mode, role, columns) in [
-        (Cp, Election, LIBRARIES_AND_CLI),
+        (Cp, Election, &with_go(LIBRARIES_AND_CLI)[..]),
         (Ap, Election, LIBRARIES_AND_CLI),
         (Cp, Semaphore, LIBRARIES_AND_CLI),
         (Cp, Shards, LIBRARIES),
-        (Cp, Member, members),
+        (Cp, Member, &with_go(members)),
         (Ap, Member, members),
     ] {
         for (name, outage) in outages::OUTAGES {
@@ -122,13 +132,16 @@ fn clients_wait_for_only_one_silent_server() {
     let mut rows = Vec::new();
     for (name, servers) in [("two of five are silent", 5), ("three of seven are silent", 7)] {
         for mode in [Cp, Ap] {
-            for role in [Writer, Updater] {
-                let row = Row::new(role, name, LIBRARIES, silence::writes_resume);
+            for (role, columns) in
+                [(Writer, with_go(LIBRARIES)), (Updater, with_go_in_cp(mode, LIBRARIES))]
+            {
+                let row = Row::new(role, name, &columns, silence::writes_resume);
                 rows.push(row.in_mode(mode).with_servers(servers).on(LargeCluster));
             }
         }
 
-        let row = Row::new(Election, name, LIBRARIES_AND_CLI, silence::leaders_keep_their_names);
+        let columns = with_go(LIBRARIES_AND_CLI);
+        let row = Row::new(Election, name, &columns, silence::leaders_keep_their_names);
         rows.push(row.with_servers(servers).on(LargeCluster));
     }
     driver::run(rows);
@@ -137,18 +150,21 @@ fn clients_wait_for_only_one_silent_server() {
 #[test]
 #[ignore = "long: eight minutes, mostly with large groups"]
 fn clients_keep_up_with_their_groups() {
-    let writers = &[Rust, Python, Elixir, Agent];
-    let list = Row::new(Lister, "all servers restart", LANGUAGES_AND_CLI, groups::unsure_list);
+    let listers = with_go(LANGUAGES_AND_CLI);
+    let list = Row::new(Lister, "all servers restart", &listers, groups::unsure_list);
     let mut rows = vec![list.in_mode(Ap).on(SharedCluster)];
     for mode in [Cp, Ap] {
+        let writers = &with_go_in_cp(mode, &[Rust, Python, Elixir, Agent]);
+        let readers = &with_go(LANGUAGES);
+        let crowds = &with_go_in_cp(mode, LIBRARIES);
         let small = [
             Row::new(Member, "new metadata, server dies", writers, groups::lost_metadata),
             Row::new(Member, "new metadata, server cut off", writers, groups::late_metadata),
         ];
         let large = [
-            Row::new(Reader, "30,000 members, fast", LANGUAGES, groups::fast_reader),
-            Row::new(Reader, "30,000 members, slow", LANGUAGES, groups::slow_reader),
-            Row::new(Crowd, "5,000 members leave", LIBRARIES, groups::crowd_leaves),
+            Row::new(Reader, "30,000 members, fast", readers, groups::fast_reader),
+            Row::new(Reader, "30,000 members, slow", readers, groups::slow_reader),
+            Row::new(Crowd, "5,000 members leave", crowds, groups::crowd_leaves),
         ];
         rows.extend(small.map(|row| row.in_mode(mode).on(SharedCluster)));
         rows.extend(large.map(|row| row.in_mode(mode).on(Alone)));
@@ -159,7 +175,7 @@ fn clients_keep_up_with_their_groups() {
 #[test]
 #[ignore = "long: ninety clusters with paused servers"]
 fn a_late_attempt_never_undoes_a_later_write() {
-    // Only Rust and the command line have the calls of the last five rows.
+    // Only Rust, the command line and in part Go have the calls of the last five rows.
     let holders: &[Program] = &[Rust, Python, Asyncio, Elixir, Agent];
     let mut rows = Vec::new();
     for (calls, writes, columns) in [
@@ -167,14 +183,18 @@ fn a_late_attempt_never_undoes_a_later_write() {
         ("set_meta twice", Writes::SetMeta, LIBRARIES),
         ("register, release", Writes::Release, holders),
         ("only service", Writes::OnlyService, &[Agent]),
-        ("join, leave", Writes::Leave, &[Rust, Cli]),
+        ("join, leave", Writes::Leave, &[Rust, Go, Cli]),
         ("register --lease twice", Writes::OtherLease, &[Rust, Cli]),
-        ("batch of joins, leaves", Writes::Batch, &[Rust, Cli]),
+        ("batch of joins, leaves", Writes::Batch, &[Rust, Go, Cli]),
         ("revoke, create", Writes::Revoke, &[Rust, Cli]),
         ("create, revoke", Writes::Create, &[Rust, Cli]),
     ] {
         // In `ap`, the last two faults would be no different from the first one, or from none.
         for (mode, faults) in [(Cp, &late_writes::FAULTS[..]), (Ap, &late_writes::FAULTS[..4])] {
+            let holds_in_go =
+                matches!(writes, Writes::Metadata | Writes::SetMeta | Writes::Release);
+            let columns =
+                &if holds_in_go { with_go_in_cp(mode, columns) } else { columns.to_vec() };
             for &(name, fault) in faults {
                 let script = move |run: &mut _| late_writes::later_write_stays(run, writes, fault);
                 let row = Row::new(Rewriter, &format!("{calls}; {name}"), columns, script);

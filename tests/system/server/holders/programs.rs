@@ -1,5 +1,5 @@
-//! Starts the programs `program.rs`, `program.py`, `program.exs` and `program.sh`. They get their
-//! [`Role`] and their [`Settings`] in environment variables.
+//! Starts the programs `program.rs`, `program.py`, `program.go`, `program.exs` and `program.sh`.
+//! They get their [`Role`] and their [`Settings`] in environment variables.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -24,6 +24,11 @@ static ELIXIR_CLIENT: LazyLock<PathBuf> = LazyLock::new(|| {
     prepare("elixir", r#"cd clients/elixir && MIX_HOME="$0" MIX_BUILD_PATH="$0" mix compile"#)
 });
 
+static GO_PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+    let source = "../../tests/system/server/holders/program.go";
+    prepare("go", &format!(r#"go build -C clients/go -race -o "$0" {source}"#)).join("program")
+});
+
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
@@ -32,6 +37,8 @@ pub enum Program {
     Python,
     Asyncio,
     Elixir,
+    /// The Go client has no semaphore or shards, and holds entries only in `cp`.
+    Go,
     /// `quorate lock`, `quorate run` or `quorate members`, depending on the role.
     Cli,
     Agent,
@@ -105,6 +112,7 @@ impl Program {
             Self::Python => "python",
             Self::Asyncio => "asyncio",
             Self::Elixir => "elixir",
+            Self::Go => "go",
             Self::Cli => "cli",
             Self::Agent => "agent",
         }
@@ -123,6 +131,7 @@ impl Program {
             Self::Rust => std::env::current_exe().unwrap(),
             Self::Python | Self::Asyncio => "python3".into(),
             Self::Elixir => "elixir".into(),
+            Self::Go => GO_PROGRAM.clone(),
             Self::Cli | Self::Agent => "sh".into(),
         });
         match self {
@@ -135,6 +144,7 @@ impl Program {
                 .args(["--erl", "+sbwt none +sbwtdcpu none +sbwtdio none", "program.exs"])
                 .env("ERL_LIBS", ELIXIR_CLIENT.join("lib"))
                 .env("ERL_CRASH_DUMP_SECONDS", "0"),
+            Self::Go => &mut command,
             Self::Cli => command.args(["program.sh", quorate_path()]),
             Self::Agent => command
                 .args(["program.sh", quorate_path()])
