@@ -1,0 +1,195 @@
+// Measures one workload through the Go client of Quorate or of etcd, and prints the operations a
+// second. The script `run` builds and starts it.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"os"
+	"runtime"
+	"runtime/pprof"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+
+	"quorate"
+)
+
+const (
+	// names is the number of entries that the lookups choose from.
+	names = 1_000
+	owner = "10.0.0.5:8080"
+	// warmUp is not counted, because connections are opened and waiters queue meanwhile.
+	warmUp = 500 * time.Millisecond
+)
+
+var (
+	system    = flag.String("system", "quorate", "quorate or etcd")
+	endpoints = flag.String("endpoints", "", "the servers' URLs, separated by commas")
+	workload  = flag.String("workload", "lookups", "lookups, registrations or handovers")
+	callers   = flag.Int("callers", 1, "the number of goroutines")
+	length    = flag.Duration("length", time.Second, "the measured time")
+	profile   = flag.String("profile", "", "a file for the client's CPU profile")
+
+	ctx = context.Background()
+	// prefix keeps the runs on one cluster apart.
+	prefix = fmt.Sprintf("%08x/", rand.Uint32())
+)
+
+// client has the same linearizable operations for both systems. Any error ends the program.
+type client interface {
+	// register writes a name that has to be free.
+	register(name string)
+	lookUp(name string) (owner string)
+	// newLock returns a function that acquires a lock, always under the same lease.
+	newLock(name string) (acquire func() (release func()))
+}
+
+func main() {
+	flag.Parse()
+	slog.SetLogLoggerLevel(slog.LevelWarn)
+	connect := map[string]func([]string) client{"quorate": newQuorate, "etcd": newEtcd}[*system]
+	urls := strings.Split(*endpoints, ",")
+
+	var operations []func()
+	switch *workload {
+	case "lookups":
+		operations = slices.Repeat([]func(){lookUp(connect(urls))}, *callers)
+	case "registrations":
+		operations = slices.Repeat([]func(){register(connect(urls))}, *callers)
+	case "handovers":
+		for range *callers {
+			operations = append(operations, takeTurn(connect(urls)))
+		}
+	}
+
+	if *profile != "" {
+		must(0, pprof.StartCPUProfile(must(os.Create(*profile))))
+		defer pprof.StopCPUProfile()
+	}
+	fmt.Println(measure(operations))
+}
+
+func lookUp(c client) func() {
+	for index := range names {
+		c.register(fmt.Sprint(prefix, index))
+	}
+	return func() {
+		if c.lookUp(fmt.Sprint(prefix, rand.N(names))) != owner {
+			panic("a lookup has returned another owner")
+		}
+	}
+}
+
+func register(c client) func() {
+	var sequence atomic.Int64
+	return func() { c.register(fmt.Sprint(prefix, sequence.Add(1))) }
+}
+
+var holders atomic.Int64
+
+func takeTurn(c client) func() {
+	acquire := c.newLock(prefix + "lock")
+	return func() {
+		release := acquire()
+		if holders.Add(1) > 1 {
+			panic("two candidates hold the lock")
+		}
+		// A holder that never yields would hide an overlap.
+		runtime.Gosched()
+		holders.Add(-1)
+		release()
+	}
+}
+
+// measure repeats each operation in its own goroutine, and returns the operations a second.
+func measure(operations []func()) float64 {
+	var done atomic.Int64
+	var isOver atomic.Bool
+	var running sync.WaitGroup
+	for _, operation := range operations {
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			for !isOver.Load() {
+				operation()
+				done.Add(1)
+			}
+		}()
+	}
+
+	time.Sleep(warmUp)
+	began := time.Now()
+	before := done.Load()
+	time.Sleep(*length)
+	rate := float64(done.Load()-before) / time.Since(began).Seconds()
+
+	isOver.Store(true)
+	running.Wait()
+	return rate
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+type quorateClient struct{ *quorate.Client }
+
+func newQuorate(urls []string) client {
+	// etcd's client has no timeout, so a stall lowers its figure instead of ending the run.
+	config := quorate.Config{Endpoints: urls, Timeout: 20 * time.Second}
+	return quorateClient{must(quorate.New(config))}
+}
+
+func (c quorateClient) register(name string) {
+	must(c.Register(ctx, name, owner))
+}
+
+func (c quorateClient) lookUp(name string) string {
+	return must(c.Whereis(ctx, name)).Owner
+}
+
+func (c quorateClient) newLock(name string) func() func() {
+	lease := must(c.NewLease(ctx, time.Minute))
+	return func() func() {
+		held := must(lease.Campaign(ctx, name, owner))
+		return func() { must(0, held.Release(ctx)) }
+	}
+}
+
+type etcdClient struct{ *clientv3.Client }
+
+func newEtcd(urls []string) client {
+	return etcdClient{must(clientv3.New(clientv3.Config{Endpoints: urls}))}
+}
+
+func (c etcdClient) register(name string) {
+	isFree := clientv3.Compare(clientv3.CreateRevision(name), "=", 0)
+	if !must(c.Txn(ctx).If(isFree).Then(clientv3.OpPut(name, owner)).Commit()).Succeeded {
+		panic("a new name is taken")
+	}
+}
+
+func (c etcdClient) lookUp(name string) string {
+	return string(must(c.Get(ctx, name)).Kvs[0].Value)
+}
+
+func (c etcdClient) newLock(name string) func() func() {
+	session := must(concurrency.NewSession(c.Client, concurrency.WithTTL(60)))
+	mutex := concurrency.NewMutex(session, name)
+	return func() func() {
+		must(0, mutex.Lock(ctx))
+		return func() { must(0, mutex.Unlock(ctx)) }
+	}
+}
