@@ -41,6 +41,24 @@ need_common() {
         e2fsprogs iproute2 nftables strace
 }
 
+# Installs Go from conda-forge, because Debian 12's is too old for the Go client, and puts it first
+# in the PATH.
+need_go() {
+    local prefix
+    prefix=$(realpath --canonicalize-missing "$target")/go-1.26.3
+    [ -x "$prefix/bin/go" ] ||
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge go-nocgo=1.26.3
+    export PATH=$prefix/bin:$PATH GOENV=$prefix/settings
+    # The race detector needs a C compiler. A variable CC would make Cargo build everything again.
+    go env -w CGO_ENABLED=1 CC=gcc
+}
+
+# Runs the Go client's tests against the program of the system suites. The arguments are passed to
+# `go test`.
+go_tests() {
+    tests env QUORATE_PROGRAM="$(realpath "$target/system/quorate")" go test -C clients/go -race -count=1 "$@"
+}
+
 # Runs a test command, and saves its output for `summary`.
 tests() {
     echo "\$ $*"
