@@ -172,13 +172,16 @@ func (q *queue) releaseNext() {
 	}
 }
 
-// leave ends a request, which lets the next batch go.
+// leave ends a request, which lets the next batch go unless enough others are in flight. If each
+// request were replaced, those of one burst would keep all later batches small.
 func (all *batcher) leave(key queueKey) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	q := all.byKey[key]
-	q.releaseNext()
 	q.requests--
+	if q.requests <= singleRequestsMax {
+		q.releaseNext()
+	}
 	if q.requests == 0 {
 		delete(all.byKey, key)
 	}
