@@ -3,6 +3,7 @@ package quorate
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"sync/atomic"
 	"testing"
@@ -293,4 +294,25 @@ func TestH2AMemberYieldsToALaterTwinUntilThatLeaves(t *testing.T) {
 	equal(t, link.count("PUT"), 1)
 	succeeds(t, twin.Leave(background))
 	until(t, "the first has rejoined", hasState(direct, group, "first"))
+}
+
+func TestACrowdOfMembersLeavesTogether(t *testing.T) {
+	const members = 3 * revocationsMax
+	c, group := begin(t)
+	leave := make(chan struct{})
+	results := make(chan error, members)
+	for id := range members {
+		member := must(c.KeepJoined(background, group, fmt.Sprint(id)))
+		go func() {
+			<-leave
+			results <- member.Leave(background)
+		}()
+	}
+	equal(t, len(must(c.Members(background, group)).Entries), members)
+
+	close(leave)
+	for range members {
+		succeeds(t, receive(t, results))
+	}
+	equal(t, len(must(c.Members(background, group)).Entries), 0)
 }

@@ -24,10 +24,10 @@ static ELIXIR_CLIENT: LazyLock<PathBuf> = LazyLock::new(|| {
     prepare("elixir", r#"cd clients/elixir && MIX_HOME="$0" MIX_BUILD_PATH="$0" mix compile"#)
 });
 
-static GO_PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
-    let source = "../../tests/system/server/holders/program.go";
-    prepare("go", &format!(r#"go build -C clients/go -race -o "$0" {source}"#)).join("program")
-});
+static GO_PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| build_go("go", "-race"));
+/// With the 10,000 goroutines of a crowd, the race detector needs nine times the memory and so much
+/// CPU time that requests time out. The client's own tests run a smaller crowd with the detector.
+static GO_CROWD: LazyLock<PathBuf> = LazyLock::new(|| build_go("go-crowd", ""));
 
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,6 +131,7 @@ impl Program {
             Self::Rust => std::env::current_exe().unwrap(),
             Self::Python | Self::Asyncio => "python3".into(),
             Self::Elixir => "elixir".into(),
+            Self::Go if role == Role::Crowd => GO_CROWD.clone(),
             Self::Go => GO_PROGRAM.clone(),
             Self::Cli | Self::Agent => "sh".into(),
         });
@@ -180,6 +181,11 @@ fn prepare(name: &str, script: &str) -> PathBuf {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{script}: {}", stderr(&output));
     dir
+}
+
+fn build_go(name: &str, flags: &str) -> PathBuf {
+    let source = "../../tests/system/server/holders/program.go";
+    prepare(name, &format!(r#"go build -C clients/go {flags} -o "$0" {source}"#)).join("program")
 }
 
 pub fn variable(name: &str) -> Option<u64> {
