@@ -1,5 +1,5 @@
-//! Starts the programs `program.rs`, `program.py`, `program.exs` and `program.sh`. They get their
-//! [`Role`] and their [`Settings`] in environment variables.
+//! Starts the programs `program.rs`, `program.py`, `program.go`, `program.exs` and `program.sh`.
+//! They get their [`Role`] and their [`Settings`] in environment variables.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -24,6 +24,11 @@ static ELIXIR_CLIENT: LazyLock<PathBuf> = LazyLock::new(|| {
     prepare("elixir", r#"cd clients/elixir && MIX_HOME="$0" MIX_BUILD_PATH="$0" mix compile"#)
 });
 
+static GO_PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| build_go("go", "-race"));
+/// With the 10,000 goroutines of a crowd, the race detector needs nine times the memory and so much
+/// CPU time that requests time out. The client's own tests run a smaller crowd with the detector.
+static GO_CROWD: LazyLock<PathBuf> = LazyLock::new(|| build_go("go-crowd", ""));
+
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
@@ -32,6 +37,8 @@ pub enum Program {
     Python,
     Asyncio,
     Elixir,
+    /// The Go client has no semaphore or shards, and holds entries only in `cp`.
+    Go,
     /// `quorate lock`, `quorate run` or `quorate members`, depending on the role.
     Cli,
     Agent,
@@ -105,6 +112,7 @@ impl Program {
             Self::Python => "python",
             Self::Asyncio => "asyncio",
             Self::Elixir => "elixir",
+            Self::Go => "go",
             Self::Cli => "cli",
             Self::Agent => "agent",
         }
@@ -123,6 +131,8 @@ impl Program {
             Self::Rust => std::env::current_exe().unwrap(),
             Self::Python | Self::Asyncio => "python3".into(),
             Self::Elixir => "elixir".into(),
+            Self::Go if role == Role::Crowd => GO_CROWD.clone(),
+            Self::Go => GO_PROGRAM.clone(),
             Self::Cli | Self::Agent => "sh".into(),
         });
         match self {
@@ -135,6 +145,7 @@ impl Program {
                 .args(["--erl", "+sbwt none +sbwtdcpu none +sbwtdio none", "program.exs"])
                 .env("ERL_LIBS", ELIXIR_CLIENT.join("lib"))
                 .env("ERL_CRASH_DUMP_SECONDS", "0"),
+            Self::Go => &mut command,
             Self::Cli => command.args(["program.sh", quorate_path()]),
             Self::Agent => command
                 .args(["program.sh", quorate_path()])
@@ -170,6 +181,11 @@ fn prepare(name: &str, script: &str) -> PathBuf {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{script}: {}", stderr(&output));
     dir
+}
+
+fn build_go(name: &str, flags: &str) -> PathBuf {
+    let source = "../../tests/system/server/holders/program.go";
+    prepare(name, &format!(r#"go build -C clients/go {flags} -o "$0" {source}"#)).join("program")
 }
 
 pub fn variable(name: &str) -> Option<u64> {
