@@ -77,6 +77,12 @@ func TestInvalidSettingsAreExplainedWithoutTheirSecrets(t *testing.T) {
 	}
 }
 
+func TestAnEndpointThatCanNeverBeDialedIsRejected(t *testing.T) {
+	for _, endpoint := range []string{"a:74010", "http://a:0", "a:7401;b:7401", "::1"} {
+		contains(t, errorOf(New(Config{Endpoints: []string{endpoint}})), "is invalid")
+	}
+}
+
 func TestAServerOfAnotherClusterIsNotUsed(t *testing.T) {
 	_, name := begin(t)
 	c := connect(t, Config{ClusterID: "0123456789abcdef0123456789abcdef"}, shared.urls...)

@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -120,7 +121,7 @@ func parseEndpoint(text string, access *access) (*endpoint, error) {
 	} else {
 		isValid = isValid && parsed.Port() != ""
 	}
-	if !isValid {
+	if !isValid || !isDialable(parsed) {
 		return nil, fmt.Errorf("the endpoint %s is invalid: write each server as HOST:PORT, "+
 			"http://HOST:PORT or https://HOST:PORT", printable(text))
 	}
@@ -144,6 +145,16 @@ func parseEndpoint(text string, access *access) (*endpoint, error) {
 		e.port = cmp.Or(parsed.Port(), "443")
 	}
 	return e, nil
+}
+
+// isDialable checks what url.Parse lets through: a port out of range, and a second colon, as in a
+// list with the wrong separator.
+func isDialable(address *url.URL) bool {
+	if strings.Contains(address.Hostname(), ":") && !strings.HasPrefix(address.Host, "[") {
+		return false
+	}
+	port, err := strconv.ParseUint(address.Port(), 10, 16)
+	return address.Port() == "" || (err == nil && port > 0)
 }
 
 // isLoopback returns whether a host is this machine. DNS is not asked, because it may change.
