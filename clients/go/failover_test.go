@@ -84,6 +84,20 @@ func TestALaterRejectionDoesNotHideAnUnknownOutcome(t *testing.T) {
 	failsWith(t, errorOf(lease.Register(background, name, "a")), ErrNameTaken, ErrUnknownOutcome)
 }
 
+func TestAJoinIsNotAppliedIfOnlyItsLeaseHasAnUnknownOutcome(t *testing.T) {
+	_, name := begin(t)
+	link := newLink(t, shared.urls[0])
+	link.intercept(func(w http.ResponseWriter, m *message) bool {
+		respond(502, "")(w, m)
+		return true
+	})
+	c := connect(t, Config{Timeout: time.Second}, link.url)
+
+	failsWith(t, errorOf(c.NewLease(background, time.Minute)), ErrUnknownOutcome)
+	failsWith(t, errorOf(c.KeepJoined(background, name, "a")), ErrNotApplied, ErrUnavailable)
+	equal(t, link.count("PUT"), 0)
+}
+
 func TestACallEndsWithItsContext(t *testing.T) {
 	_, name := begin(t)
 	link := newLink(t, shared.urls[0])

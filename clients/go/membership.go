@@ -68,6 +68,11 @@ func (c *Client) KeepJoined(
 	defer cancel()
 	lease, err := c.NewLease(ctx, ttl)
 	if err != nil {
+		// Whatever has become of the lease, the join was not sent.
+		if failed := (*Error)(nil); errors.As(err, &failed) {
+			failed.call = command.String()
+			failed.outcome = ErrNotApplied
+		}
 		return nil, err
 	}
 	held, err := lease.bind(ctx, command)
