@@ -85,8 +85,8 @@ func (h *Held) run(
 // [TTL].
 //
 // Campaign outlasts outages, and fails only if ctx ends or waiting cannot help, as with a rejected
-// access token. It then gives up its place in the background. ctx does not limit how long the name
-// is held.
+// access token. It then gives up its place in the background. If ctx ends while the name is known
+// to be taken, the error also matches [ErrNameTaken]. ctx does not limit how long the name is held.
 func (c *Client) Campaign(
 	ctx context.Context, name, owner string, options ...Option,
 ) (*Held, error) {
@@ -230,8 +230,18 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 	r.wait = queueWait
 	r.resend = resendInTurn
 
+	// While the name is taken, a call ends with ctx, but does not see its deadline. The call would
+	// divide the last milliseconds among the servers, and then blame them for being slow.
+	untimed, cancelUntimed := cancelledWith(context.WithoutCancel(ctx), ctx)
+	defer cancelUntimed()
+	var taken *response
+
 	for l.isValid() {
-		response, err := w.client.call(ctx, r)
+		callCtx := ctx
+		if taken != nil {
+			callCtx = untimed
+		}
+		response, err := w.client.call(callCtx, r)
 		isUnknown := errors.Is(err, ErrUnknownOutcome)
 		w.mayHavePlace = w.mayHavePlace || err == nil || isUnknown || errors.Is(err, codeQueued)
 		switch {
@@ -239,17 +249,32 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 			return *response.value.(*Entry), nil
 		case err == nil:
 			// This process was paused while it waited.
+		case taken != nil && ctx.Err() != nil && l.isValid():
+			return Entry{}, stillTaken(taken, r)
 		case errors.Is(err, codeQueued):
+			taken = response
 			w.report(ErrNameTaken, err)
 		case errors.Is(err, ErrNameTaken):
 			// The lease has too many waiters to get a place.
+			taken = response
 			w.report(ErrNameTaken, err)
 			sleep(ctx, jitter(retryPause))
 		case !w.pause(ctx, err):
 			return Entry{}, l.noteRejection(err)
+		default:
+			taken = nil
 		}
 	}
 	return Entry{}, notSent(command.String(), context.Cause(l.valid))
+}
+
+// stillTaken returns the error of a wait whose last response has said that the name is taken. It
+// omits the server's advice on the queue, which the client follows itself.
+func stillTaken(last *response, r *request) error {
+	last.failure.Code = ErrNameTaken
+	last.failure.Title = "The name is taken"
+	last.failure.Detail = ""
+	return last.errorOf(r)
 }
 
 // pause waits before the next call. It returns false if waiting cannot help, or the context ends.

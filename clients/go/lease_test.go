@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -192,6 +194,22 @@ func TestC21CandidatesLeadInOrderUnlessTheyHaveGivenUp(t *testing.T) {
 		leader = receive(t, candidate)
 		equal(t, must(c.Whereis(background, name)).Token, leader.Token())
 	}
+}
+
+func TestACampaignThatWaitsUntilItsDeadlineBlamesNoServer(t *testing.T) {
+	direct, name := begin(t)
+	must(direct.Register(background, name, "holder"))
+	log := newOutput(t)
+	c := connect(t, Config{Logger: slog.New(slog.NewTextHandler(log, nil))}, shared.urls...)
+	lease := must(c.NewLease(background, time.Minute))
+
+	ctx, cancel := context.WithTimeout(background, 3*time.Second)
+	defer cancel()
+	_, err := lease.Campaign(ctx, name, "a")
+	failsWith(t, err, context.DeadlineExceeded, ErrNameTaken, ErrUnknownOutcome)
+	contains(t, err, `its owner is "holder"`)
+	equal(t, errors.Is(err, ErrUnavailable) || errors.Is(err, context.Canceled), false)
+	equal(t, strings.Contains(log.String(), "waiting for a server"), false)
 }
 
 func TestGoroutinesThatShareALeaseExcludeEachOther(t *testing.T) {
