@@ -115,6 +115,30 @@ func TestC22AGuardedWriteIsAppliedAsAWholeOrNotAtAll(t *testing.T) {
 	failsWith(t, errorOf(c.Whereis(background, data)), ErrNotFound)
 }
 
+func TestARejectionSaysWhichGuardOrCommandHasFailed(t *testing.T) {
+	c, name := begin(t)
+	free := name + "/free"
+	must(c.Register(background, name, "a"))
+	var rejection *Error
+
+	guards := []Guard{IsAbsent(free), IsAbsent(name)}
+	_, err := c.Commit(background, guards, RegisterCommand(free, "a"))
+	equal(t, errors.As(err, &rejection), true)
+	equal(t, rejection.Guard, name)
+	equal(t, rejection.Command, nil)
+	contains(t, err, fmt.Sprintf("the name %q has changed", name))
+
+	_, err = c.Commit(background, nil, RegisterCommand(free, "a"), RegisterCommand(name, "b"))
+	equal(t, errors.As(err, &rejection), true)
+	equal(t, rejection.Guard, "")
+	equal(t, rejection.Command != nil && *rejection.Command == 1, true)
+	contains(t, err, fmt.Sprintf("commands[1] (register %q)", name))
+
+	// A guarded deletion is a transaction too, but its caller has passed no commands.
+	equal(t, errors.As(c.Unregister(background, free, IsAbsent(free)), &rejection), true)
+	equal(t, rejection.Command, nil)
+}
+
 func TestAMistakeIsExplainedAndNotSent(t *testing.T) {
 	t.Parallel()
 	link := newLink(t, shared.urls[0])

@@ -71,6 +71,10 @@ type Error struct {
 	Code Code
 	// Current is the entry that stood in the way of a write, if the response has it.
 	Current *Entry
+	// Guard is the name in the guard that does not hold, after [ErrGuardFailed].
+	Guard string
+	// Command is the index of the command whose rejection has failed a [Client.Commit], or nil.
+	Command *int
 
 	// call describes what was asked for.
 	call string
@@ -142,6 +146,8 @@ type problem struct {
 	Detail  string `json:"detail"`
 	Outcome string `json:"outcome"`
 	Current *Entry `json:"current"`
+	Guard   string `json:"guard"`
+	Command *int   `json:"command"`
 	Epoch   int64  `json:"epoch"`
 }
 
@@ -165,7 +171,10 @@ func (f *failure) String() string {
 	}
 
 	text := fmt.Sprintf("%s (%s)", strings.TrimSuffix(f.Title, "."), string(f.Code))
-	if f.Detail != "" {
+	if f.Guard != "" {
+		// The server's detail refers to a field of its response.
+		text += fmt.Sprintf(": the name %q has changed, so stop the work that needs it", f.Guard)
+	} else if f.Detail != "" {
 		text += ": " + f.Detail
 	} else if f.Current != nil && f.Current.Owner != "" {
 		text += fmt.Sprintf(": its owner is %q", f.Current.Owner)
@@ -267,6 +276,7 @@ func (all *failures) toError(call string, isWrite bool) *Error {
 	first := e.failures[0]
 	e.Code = first.Code
 	e.Current = first.Current
+	e.Guard = first.Guard
 	e.isUnavailable = first.isTemporary()
 	if first.isFinal() && !all.mayBeApplied {
 		e.failures = e.failures[:1]

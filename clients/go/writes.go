@@ -106,6 +106,12 @@ func (c *Client) Commit(ctx context.Context, guards []Guard, commands ...Command
 	}
 
 	response, err := c.sendBatch(ctx, commands, fields)
+	if rejection := (*Error)(nil); response != nil && errors.As(err, &rejection) {
+		if i := response.failure.Command; i != nil && *i >= 0 && *i < len(commands) {
+			rejection.Command = i
+			rejection.because(fmt.Errorf("commands[%d] (%s) was rejected", *i, commands[*i]))
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -130,7 +136,7 @@ func (c *Client) sendBatch(
 			err = errors.New("a guard applies to a whole batch: pass it to Commit")
 		}
 		if err != nil {
-			return nil, notSent("a batch", fmt.Errorf("command %d: %w", i+1, err))
+			return nil, notSent("a batch", fmt.Errorf("commands[%d]: %w", i, err))
 		}
 		isHarmlessLate = isHarmlessLate && commands[i].isHarmlessLate(false)
 	}
