@@ -31,14 +31,15 @@ jobs:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 150
-    # This is the container of ci.yml, with a volume on which Docker can stack its layers. Tests
-    # of memory limits need the host's cgroups, because the container's own has no controllers to delegate.
+    # This is the container of ci.yml, with volumes on which Docker and the containerd of the part
+    # `kubernetes` can stack their layers, because overlayfs cannot hold an upper layer. Tests of
+    # memory limits need the host's cgroups, because the container's own has no controllers to delegate.
     container:
       image: rust:1.95-bookworm
-      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /var/lib/docker
-    env:
-      DOCKER_HOST: unix:///run/nested-docker.sock
-      QUORATE_FUZZ_SECONDS: 600
+      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /var/lib/docker --volume /tmp
+      # In the job's `env`, this variable would also redirect the `docker exec` that runs each step.
+      env:
+        DOCKER_HOST: unix:///run/nested-docker.sock
     steps:
       - uses: actions/checkout@v5
         with:
@@ -54,6 +55,9 @@ jobs:
         with:
           shared-key: gate
           save-if: false
+      # The other parts start servers, which reject an unknown `QUORATE_` variable under systemd.
+      - if: matrix.part == 'fuzz'
+        run: echo QUORATE_FUZZ_SECONDS=600 >>"$GITHUB_ENV"
       - if: matrix.part == 'fuzz'
         uses: actions/cache@v4
         with:
