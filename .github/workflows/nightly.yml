@@ -47,7 +47,7 @@ jobs:
           # Two parts read the previous release.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && rustup component add clippy
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       # Most parts use the gate's builds. A cache for each part would exceed the repository's quota.
@@ -59,7 +59,7 @@ jobs:
       - if: matrix.part == 'fuzz'
         run: echo QUORATE_FUZZ_SECONDS=600 >>"$GITHUB_ENV"
       - if: matrix.part == 'fuzz'
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: target/fuzz/corpus
           key: corpus-${{ github.run_id }}
