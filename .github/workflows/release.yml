@@ -33,6 +33,13 @@ jobs:
             echo "The tag $GITHUB_REF_NAME does not match the version in Cargo.toml. Correct one of them." >&2
             exit 1
           fi
+      # That section becomes the release's notes, after everything else has been published.
+      - name: Check that the changelog describes this version
+        run: |
+          if ! grep --quiet --line-regexp --fixed-strings "## ${GITHUB_REF_NAME#v}" CHANGELOG.md; then
+            echo "CHANGELOG.md has no section '## ${GITHUB_REF_NAME#v}'. Give the section 'Unreleased' that heading." >&2
+            exit 1
+          fi
       # GitHub creates a missing environment without any protection, and would publish unasked.
       - name: Check that publishing needs an approval
         env:
