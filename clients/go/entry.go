@@ -15,6 +15,8 @@ type Entry struct {
 
 	// Meta is a JSON object. The client may share it between entries, so do not modify it.
 	Meta json.RawMessage `json:"meta"`
+	// MetaOmitted says that Meta is empty only because it is above 16 KiB. A lookup returns it.
+	MetaOmitted bool `json:"meta_omitted,omitempty"`
 	// Lease is the id of the lease with which the entry ends, or empty.
 	Lease string `json:"lease,omitempty"`
 	// Token identifies the grant, and stays the same when the metadata changes.

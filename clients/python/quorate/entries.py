@@ -35,6 +35,8 @@ class Entry:
     since: str
     #: An opaque version for `if_match`. Unlike the fencing token, it changes with the metadata.
     revision: str = ""
+    #: True if `meta` is empty only because it is above 16 KiB. `whereis` returns it.
+    meta_omitted: bool = False
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Entry:
@@ -51,6 +53,7 @@ class Entry:
         fields["token"] = read_token(body["token"])
         fields["since"] = body["registered_at"] if "name" in body else body["joined_at"]
         fields["revision"] = body.get("revision", "")
+        fields["meta_omitted"] = "meta_omitted" in body
         return entry
 
     def __repr__(self) -> str:

@@ -166,7 +166,7 @@ impl ConsulApi {
 }
 
 impl Registry<'_> {
-    /// Returns a registry whose reads include large values. The caller needs a turn for them.
+    /// Returns a registry that reads and writes large values. The caller needs a turn for them.
     pub fn with_large_values(&self) -> Self {
         let options = CallOptions { large_meta: Some(true), ..self.client.options().clone() };
         Self { client: self.client.with_options(options), ..*self }

@@ -443,6 +443,7 @@ impl Attempt {
             Some(key) => Guard::Revision(name.clone(), key.revision.clone()),
             None => Guard::Absent(name.clone()),
         }));
+        let registry = registry.with_large_values();
         let reply = registry.call(Call::guarded_batch(Mode::Cp, &guards, &actions)).await?;
         let outcomes = match reply.value {
             Ok(outcomes) => outcomes,

@@ -154,7 +154,7 @@ impl KeyWrite {
                 }
             };
 
-            let outcome = registry.execute_once(&action).await?;
+            let outcome = registry.with_large_values().execute_once(&action).await?;
             if self.was_applied(&outcome)? {
                 if let (Self::Acquire { .. }, Outcome::Granted { entry, .. }) = (self, &outcome)
                     && current.as_ref().is_none_or(|key| key.lease.is_none())

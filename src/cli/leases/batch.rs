@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use quorate_api::batch::{read_command, results};
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Guard, GuardBody, Mode, Outcome, Reply};
+use quorate_api::{
+    Action, BATCH_LEN_MAX, BatchBody, Guard, GuardBody, Holder, Mode, Outcome, Problem, Reply,
+};
 use quorate_client::{Call, Client, Error};
 use quorate_input::Text;
 use serde_json::value::RawValue;
@@ -113,7 +115,11 @@ async fn execute(
     match result {
         Ok(reply) => print_outcomes(actions, &reply, format),
         Err(Error::Rejected(rejection)) => {
-            print_rejection(&rejection, "an entry of the batch", format)
+            let subject = match Problem::rejected(&rejection, None).current.map(|it| &it.holder) {
+                Some(Holder::Owner(name, _)) => name.as_str(),
+                Some(Holder::Member(..)) | None => "an entry of the batch",
+            };
+            print_rejection(&rejection, subject, format)
         }
         Err(error) => connect::report(&error),
     }

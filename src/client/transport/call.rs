@@ -611,6 +611,7 @@ fn batch_request(
     };
     let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
     request::push_acks(&mut prepared.path, mode, options);
+    request::announce_large_meta(&mut prepared, actions, options);
     Ok(prepared)
 }
 

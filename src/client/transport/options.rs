@@ -25,7 +25,7 @@ pub struct CallOptions {
     pub min_revision: Option<Revision>,
     /// Queries, and watches in `cp`: include [hidden](quorate_api::Entry::hidden) entries.
     pub include_hidden: bool,
-    /// Queries in `cp`: whether to return metadata above 16 KiB. By default, only lookups do.
+    /// `cp`: whether to write and return metadata above 16 KiB. By default, only lookups return it.
     pub large_meta: Option<bool>,
     /// `cp`: let the server forward the request to the leader. Otherwise a follower responds with
     /// [`NotLeader`](quorate_api::FailureReason::NotLeader).

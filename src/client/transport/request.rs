@@ -5,6 +5,7 @@
 //! left becomes `PUT /v1/cp/names/billing?timeout_ms=1900&takeover=true`.
 
 use std::fmt::{Display, Write};
+use std::slice;
 use std::time::Duration;
 
 use hyper::Method;
@@ -83,7 +84,21 @@ pub(super) fn command(mode: Mode, action: &Action, options: &CallOptions) -> Pre
 
     push_forward(&mut request.path, mode, options);
     push_acks(&mut request.path, mode, options);
+    announce_large_meta(&mut request, slice::from_ref(action), options);
     request
+}
+
+/// Lets a server accept the metadata of these commands, if it is large and the options allow that.
+pub(super) fn announce_large_meta(
+    request: &mut PreparedRequest,
+    actions: &[Action],
+    options: &CallOptions,
+) {
+    if options.large_meta == Some(true)
+        && actions.iter().filter_map(Action::meta).any(quorate_api::Meta::is_large)
+    {
+        request.headers.push((LARGE_META, true.to_string()));
+    }
 }
 
 /// Builds the request for a registration in `cp` that waits in the queue of its name. The wait

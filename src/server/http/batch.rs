@@ -19,7 +19,7 @@ use quorate_api::{
 
 use super::endpoint::take_or_reject;
 use super::names::CONDITION_REJECTIONS;
-use super::params::{KEEP_META, WRITE_OPTIONS};
+use super::params::{KEEP_META, LARGE_META, WRITE_OPTIONS};
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::{Retry, json, ok_json, problem_response};
@@ -44,7 +44,7 @@ fn apply_route() -> Route {
              malformed, the whole batch is rejected and nothing is applied. In `cp` a batch is one \
              log entry, so it is applied atomically. Lease commands are not allowed in a batch.",
         )
-        .params(&[KEEP_META])
+        .params(&[KEEP_META, LARGE_META])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .body::<BatchBody>()

@@ -115,6 +115,7 @@ fn register_route() -> Route {
         .body::<RegisterBody>()
         .entry_response(201, NAME_ENTRY, "A new registration.")
         .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
+        .params(&[LARGE_META])
         .command_problems(&[
             REGISTRY_FAILURES,
             CONDITION_REJECTIONS,

@@ -162,7 +162,8 @@ pub const HIDDEN: Param = Param::header(
 
 pub const LARGE_META: Param = Param::header(
     quorate_api::header::LARGE_META,
-    "`cp`: true or false: whether to return metadata above 16 KiB. By default, only a lookup does.",
+    "`cp`: true or false: whether to accept or return metadata above 16 KiB. By default, only a \
+     lookup returns it.",
 );
 
 const CONSISTENCY: Param = Param::query(

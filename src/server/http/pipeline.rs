@@ -134,20 +134,30 @@ impl HttpRequest {
     }
 
     /// Rejects a write that needs cluster version 4 before the upgrade. The leader would reject it
-    /// too (protocol V2), but with an error that asks for a retry.
+    /// too (protocol V2), but with an error that asks for a retry. Also rejects large metadata
+    /// that the request has not announced.
     pub async fn check_version(
         &self,
         actions: &[Action],
         preconditions: &Preconditions,
         options: WriteOptions,
     ) -> Result<(), RequestError> {
+        // A program whose watchers rely on their events must not lose its metadata unawares.
+        let is_large = actions.iter().filter_map(Action::meta).any(Meta::is_large);
+        if is_large && self.header_flag(&LARGE_META)? != Some(true) {
+            return Err(RequestError::too_large(
+                "metadata has at most 16 KiB. For up to 700 KiB, which lists and watches omit, \
+                 send the header Quorate-Large-Meta: true",
+            ));
+        }
+
         let feature = match preconditions {
             Preconditions { guards: Some(_), .. } => "a guard",
             Preconditions { epoch: Some(_), .. } => "Quorate-Epoch",
             Preconditions { terms: Some(_), .. } => "a lease with linger_ms or an heir",
             _ if options.keeps_metadata => "keep_meta=",
             _ if options.hides_members => "hidden=",
-            _ if actions.iter().filter_map(Action::meta).any(Meta::is_large) => "meta above 16 KiB",
+            _ if is_large => "meta above 16 KiB",
             _ => return Ok(()),
         };
         if self.service().lacks_version_4(self.caller(), options.deadline).await? {

@@ -8,10 +8,12 @@ use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorate_server::internals::raft::SNAPSHOT_VERSION;
 use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
 use test_support::stream::Stream;
 use test_support::{skipped, temporary};
+
+/// A backup in the format of 0.6.0, which every later release has to restore.
+const GOLDEN_BACKUP: &str = "tests/data/golden/cp/snapshot-6.backup";
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let file = file.to_str().unwrap();
@@ -174,8 +176,7 @@ fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
     };
     assert_eq!(verify().status.code(), Some(3), "the file is missing");
 
-    let golden =
-        test_kit::root().join(format!("tests/data/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    let golden = test_kit::root().join(GOLDEN_BACKUP);
     std::fs::copy(&golden, &file).unwrap();
     let verified = verify();
     let printed = String::from_utf8_lossy(&verified.stdout);
@@ -480,8 +481,7 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
 #[test]
 fn the_golden_backup_is_restored() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let file =
-        test_kit::root().join(format!("tests/data/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    let file = test_kit::root().join(GOLDEN_BACKUP);
     let done =
         restore(&file, &nodes.data(0), &["--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));

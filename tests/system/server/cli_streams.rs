@@ -24,11 +24,11 @@ fn commands_that_wait_for_a_stream_say_why_and_continue_when_they_get_one() {
     let only_stream = start("first", "watch --name job --initial");
     until("the stream is open", || output("first").is_ok_and(|text| text.contains("other")));
 
-    // An election has a watch, and a semaphore has a local copy.
+    // A semaphore has a local copy. A candidate waits in the servers' queue, and needs no stream.
     let candidate = start("candidate", "lock job -- true");
     let waiter = start("waiter", "lock pool --limit 2 -- true");
     let watch = start("watch", "watch --name job");
-    for name in ["candidate", "waiter", "watch"] {
+    for name in ["waiter", "watch"] {
         until(name, || output(name).is_ok_and(|text| text.contains("limit of open streams")));
     }
 

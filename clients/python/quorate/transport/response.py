@@ -147,7 +147,11 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         if body["code"] == "guard_failed":
             rejection = GuardFailed(*description, retryable)
             rejection.guard = body.get("guard", "")
+            rejection.detail = f"{rejection.guard!r} has changed: read it again"
         rejection.command = body.get("command")
+        if rejection.command is not None:
+            rejection.detail += f" (command {rejection.command} of the transaction)"
+            rejection.detail = rejection.detail.lstrip()
         rejection.current = current
         rejection.position = position
         return rejection

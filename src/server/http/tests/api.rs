@@ -83,6 +83,10 @@ async fn oversized_input_is_rejected() {
     let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
     assert_eq!((response.status, response.code().as_str()), (400, "malformed"));
 
+    let body = format!(r#"{{"owner":"x","meta":{{"m":"{}"}}}}"#, "m".repeat(16 * 1024));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
+
     // The limit of metadata includes its keys and punctuation, but not its white space.
     for (path, owner, kib) in [
         ("/v1/cp/names/large", r#""owner":"x","#, 700),
@@ -92,7 +96,8 @@ async fn oversized_input_is_rejected() {
         for (excess, status) in [(1, 413), (0, 201)] {
             let text = "m".repeat(kib * 1024 - r#"{"m":""}"#.len() + excess);
             let body = format!(r#"{{{owner}"meta":{{ "m": "{text}" }}}}"#);
-            let response = raw::send(server.addr, "PUT", path, &[], body.as_bytes()).await;
+            let headers = [("Quorate-Large-Meta", "true")];
+            let response = raw::send(server.addr, "PUT", path, &headers, body.as_bytes()).await;
             assert_eq!(response.status, status, "{path}");
         }
     }

@@ -81,7 +81,7 @@ fn two_machines_with_one_node_name_are_distinguished_and_reported() {
 }
 
 #[test]
-fn the_failures_of_this_machine_are_listed_and_queries_for_others_are_rejected() {
+fn the_failures_of_this_machine_are_listed_for_those_who_may_read_them() {
     let own = Credential::exact("agent", &["web"]);
     let admin = Credential::new("admin", &[], &[""]);
     let node = GuardedNode::start(&[&own.line, &admin.line]);
@@ -115,10 +115,18 @@ fn the_failures_of_this_machine_are_listed_and_queries_for_others_are_rejected()
     let all = agent.get(&format!("/v1/health/node/n1?token={}", admin.token)).body;
     assert!(all.contains("secret") && all.contains("service:hidden"), "{all}");
 
+    let critical = agent.get("/v1/health/state/critical").body;
+    assert!(critical.contains("_node_maintenance"), "{critical}");
+    assert!(!critical.contains("secret") && !critical.contains("hidden"), "{critical}");
+    assert_eq!(agent.metric("critical_checks"), Some(3));
+}
+
+#[test]
+fn in_ap_a_query_for_the_failures_of_other_machines_is_rejected() {
+    let (_nodes, agent) = node_and_agent(&["--service-mode", "ap"]);
     for path in ["/v1/health/state/critical", "/v1/health/node/n2"] {
         assert_error(&agent.get(path), 501, "quorate_agent_critical_checks");
     }
-    assert_eq!(agent.metric("critical_checks"), Some(3));
 }
 
 #[test]

@@ -17,15 +17,14 @@ use crate::dev::{Dev, free_ports};
 #[test]
 fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
     let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
-    let large = "x".repeat(17_000);
-    let binary = "\0".repeat(13_000);
+    let large = "x".repeat(512 * 1024 + 1);
     let long_url = format!("GET /v1/kv/{}", "a".repeat(5_000));
     let long_token = format!("GET /v1/kv/a?token={}", "a".repeat(2_000));
     for (call, body, status, text) in [
         ("PUT /v1/agent/service/register", "{}", 400, "Missing service name"),
         ("PUT /v1/catalog/register", "{}", 501, "quorate run --check"),
         ("GET /v1/agent/service/deregister/a", "", 405, "PUT"),
-        ("PUT /v1/txn", "[]", 501, "?cas="),
+        ("PUT /v1/txn", "{}", 400, "Failed to parse body"),
         ("GET /v1/session/list", "", 501, "quorate lease list"),
         ("GET /v1/event/list", "", 501, "GET \"/v1/event/list\""),
         ("GET /v1/health/service/web?filter=Service.Port==80", "", 400, "\"filter\""),
@@ -43,7 +42,6 @@ fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
         ("PUT /v1/kv/a?cas=0&acquire=b", "", 400, "Conflicting"),
         ("DELETE /v1/kv/a?cas=1&recurse", "", 400, "Conflicting"),
         ("PUT /v1/kv/a", large.as_str(), 413, "too large"),
-        ("PUT /v1/kv/a", binary.as_str(), 413, "too large"),
         ("PUT /v1/session/create", "", 400, "needs a TTL"),
         ("PUT /v1/session/create", r#"{"TTL":"24h1s"}"#, 400, "needs a TTL"),
         ("PUT /v1/session/create", r#"{"TTL":"10s","Checks":["service:web"]}"#, 400, "service:web"),

@@ -96,6 +96,7 @@ fn all_requests(port: u16) -> Vec<RouteRequest> {
     for (template, operations) in description["paths"].as_object().unwrap() {
         let mut paths = Vec::from(["cp", "ap"].map(|mode| fill_in(template, mode)));
         paths.dedup();
+        paths.retain(|path| !(path.starts_with("/v1/ap/") && path.ends_with("/history")));
         for (method, operation) in operations.as_object().unwrap() {
             let bodies = match operation.get("requestBody") {
                 Some(_) => bodies_of(template).iter().map(Value::to_string).collect(),

@@ -19,6 +19,7 @@ const BYTES_PER_MS: u64 = 12_500;
 /// The time in which a flood fills the queues.
 const RAMP_TIME: Duration = Duration::from_millis(1_500);
 const SPREAD_TIME_MAX: Duration = Duration::from_secs(3);
+const LARGE_META: &str = "Quorate-Large-Meta: true\r\n";
 const LARGE_MEMBER: &str = "/v1/ap/groups/large/members/one";
 
 async fn start_servers(simulation: &Simulation, test: &Process, count: usize) -> Nodes {
@@ -80,7 +81,7 @@ impl Flood {
     async fn write(&self, process: &Process, server: &Machine, successes: &AtomicUsize) {
         loop {
             let body = &self.bodies[successes.load(Ordering::Relaxed) % self.bodies.len()];
-            let response = send_request(process, server, &self.target, "", body).await;
+            let response = send_request(process, server, &self.target, LARGE_META, body).await;
             if response.is_some_and(|response| response.status < 300) {
                 successes.fetch_add(1, Ordering::Relaxed);
             }

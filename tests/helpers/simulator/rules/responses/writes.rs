@@ -98,6 +98,9 @@ impl Writes {
         if has_changed_table {
             self.spend(fingerprint).with_context(|| format!("revision {revision}: {outcome:?}"))?;
         }
+        // The response to a write omits large metadata.
+        let mut outcome = outcome;
+        outcome.entry_mut().into_iter().for_each(|entry| entry.meta.omit_if_large());
         let by = by.cloned();
         let epoch = epoch.cloned();
         let guards = guards.map(<[Guard]>::to_vec);

@@ -29,6 +29,8 @@ const LEFT_OUT: [&str; 4] = [
     // `clients/revocations.rs` changes the credentials, and keeps the access tokens valid.
     "/v1/credentials",
 ];
+/// The inputs that it leaves out, because the model has no lingering leases or hidden members.
+const LEFT_OUT_INPUTS: [&str; 3] = ["linger_ms", "heir", "hidden"];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
 const ONLY_IN_CP: [&str; 5] = ["forward", "guards", "keep_meta", "quorate-epoch", "quorate-wait"];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
@@ -87,6 +89,7 @@ impl Feature {
         }
         let foreign: &[&str] = if self.mode == Mode::Cp { &ONLY_IN_AP } else { &ONLY_IN_CP };
         inputs.retain(|input| !foreign.contains(&input.name));
+        inputs.retain(|input| !LEFT_OUT_INPUTS.contains(&input.name));
         inputs
     }
 
@@ -224,6 +227,7 @@ impl RequestSource {
             "forward" => json!("redirect"),
             "include" => json!("hidden"),
             "target" => json!(pick(random, &["names", "members"])),
+            "quorate-hidden" | "quorate-large-meta" => json!(random.random::<bool>()),
             "reserve" | "keep_meta" => json!(false),
             "takeover" | "initial" | "dry_run" | "allow_unsure" | "quorate-heartbeats" => {
                 json!(true)

@@ -201,7 +201,10 @@ impl Agent {
             return Err(response.body);
         }
         let id = |entry: &Value| entry["Service"]["ID"].as_str().unwrap().to_owned();
-        Ok(response.json().as_array().unwrap().iter().map(id).collect())
+        let is_up = |entry: &&Value| {
+            entry["Checks"].as_array().unwrap().iter().all(|check| check["Status"] != "critical")
+        };
+        Ok(response.json().as_array().unwrap().iter().filter(is_up).map(id).collect())
     }
 
     pub async fn wait_instances(&self, service: &str, ids: &[&str]) {

@@ -208,7 +208,7 @@ fn g3_a_stale_read_is_confirmed_without_a_majority_and_lasts_its_whole_wait_time
 }
 
 #[test]
-fn g4_a_session_expires_before_its_lease_only_in_cp_where_a_new_leader_revives_it() {
+fn g4_in_cp_a_session_ends_before_its_lock_delay_and_no_new_leader_revives_it() {
     simulated(async |simulation, test| {
         let nodes = servers(&simulation, &test, 1).await;
         for mode in [Mode::Ap, Mode::Cp] {
@@ -226,7 +226,7 @@ fn g4_a_session_expires_before_its_lease_only_in_cp_where_a_new_leader_revives_i
                 nodes.kill(1);
                 nodes.start(1);
                 nodes.wait_ready(1).await;
-                assert!(is_locked().await);
+                assert!(!is_locked().await);
             }
         }
     });
