@@ -50,6 +50,7 @@ mod holders;
 mod hostile;
 mod keep_meta;
 mod large_pages;
+mod lingering;
 mod live_page;
 mod lock;
 #[cfg(target_os = "linux")]

@@ -88,12 +88,13 @@ async fn oversized_input_is_rejected() {
     assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
 
     // The limit of metadata includes its keys and punctuation, but not its white space.
-    for (path, owner, kib) in [
-        ("/v1/cp/names/large", r#""owner":"x","#, 700),
-        ("/v1/ap/names/large", r#""owner":"x","#, 16),
-        ("/v1/cp/groups/g/members/large", "", 16),
+    // The `ap` registry of this server fails every command that reaches it.
+    for (path, owner, kib, accepted) in [
+        ("/v1/cp/names/large", r#""owner":"x","#, 700, 201),
+        ("/v1/ap/names/large", r#""owner":"x","#, 16, 503),
+        ("/v1/cp/groups/g/members/large", "", 16, 201),
     ] {
-        for (excess, status) in [(1, 413), (0, 201)] {
+        for (excess, status) in [(1, 413), (0, accepted)] {
             let text = "m".repeat(kib * 1024 - r#"{"m":""}"#.len() + excess);
             let body = format!(r#"{{{owner}"meta":{{ "m": "{text}" }}}}"#);
             let headers = [("Quorate-Large-Meta", "true")];

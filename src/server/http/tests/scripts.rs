@@ -83,11 +83,6 @@ fn c6_an_abandoned_attempt_cannot_undo_a_later_write() {
 }
 
 #[test]
-fn c24_a_lease_with_terms_lingers_and_passes_its_names_on() {
-    run("lingering.txt");
-}
-
-#[test]
 fn nodes_are_promoted_and_removed() {
     run("nodes.txt");
 }

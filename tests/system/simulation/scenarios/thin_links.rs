@@ -157,7 +157,8 @@ fn c17_another_tenant_gets_its_free_names_beside_a_flood_of_single_writes_from_a
             let writes = flood.stop();
 
             println!("{target}: {granted} names within {slowest:?}, and {writes} writes");
-            assert!(granted >= NAMES * 95 / 100, "{target}: {results:?}");
+            // Half of the timeout leaves room for the packets that a real link loses.
+            assert!(granted == NAMES && slowest < Duration::from_secs(1), "{target}: {results:?}");
             assert!(writes >= 8, "the flood has only made {writes} writes");
         });
     }
