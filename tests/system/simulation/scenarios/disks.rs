@@ -201,7 +201,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
 }
 
 #[test]
-fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
+fn c17_writes_that_cannot_be_committed_are_rejected_when_the_backlog_is_full() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let [leader, followers @ ..] = nodes.roles::<3>().await;
@@ -212,8 +212,8 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         let writes = (0..8).map(|batch| write_batch(&nodes, batch as NodeId % 3 + 1, batch, 'a'));
         let responses = join_all(writes).await;
         let unknown = responses.iter().filter(|response| response.status == 504).count();
-        assert_eq!(unknown, 3);
-        // The requests that timed out still count towards the backlog.
+        assert_eq!(unknown, 1, "one batch fills the backlog's part for large commands");
+        // The request that timed out still counts towards the backlog.
         assert_not_applied(&write_batch(&nodes, leader, 8, 'a').await, 429);
 
         set_hanging(false);
