@@ -112,7 +112,7 @@ pub mod internals {
         pub use crate::net::shared::DialError;
         pub use crate::net::transport::PeerTransport;
         pub use crate::node::identity::{BootstrapProposal, ClusterRecord};
-        pub use crate::node::seeds::{EmptyNode, SeedRequest, SeedResponse, ask};
+        pub use crate::node::joining::seeds::{EmptyNode, SeedRequest, SeedResponse, ask};
     }
 
     pub mod env {

@@ -5,7 +5,7 @@
 //!
 //! - [`serve`] accepts the connection, and lets hyper parse the request.
 //! - [`middleware`] authenticates the client, and rejects the request under overload.
-//! - [`names`] has the handler, which turns the request into a command.
+//! - [`handlers::names`] has the handler, which turns the request into a command.
 //! - [`pipeline`] reads the options and the body for the handler, and calls the service.
 //! - [`response`] turns the result into a status, headers and a body.
 //!
@@ -16,37 +16,20 @@
 //! - Checks before a handler: [`origins`], [`cluster_id`], [`auth`]
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
 //! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
-//! - Requests that wait for a name: [`waiting`]
-//! - Handlers for both modes: [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`],
-//!   [`messages`]
-//! - Handlers for the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`],
-//!   [`page`]
-//!
-//! A file with handlers lists its routes in `routes()`, and declares each route above its handler.
+//! - The handlers of all routes: [`handlers`]
 
 mod auth;
-mod batch;
 mod buffers;
 mod bulk;
-mod cluster;
 mod cluster_id;
-mod credentials;
 mod endpoint;
-mod groups;
-mod health;
+mod handlers;
 mod heartbeats;
-mod leases;
-mod lookup;
-mod messages;
 mod middleware;
-mod names;
-mod nodes;
 mod openapi;
 mod origins;
-mod page;
 mod params;
 mod pipeline;
-mod relay;
 mod request;
 mod request_error;
 mod response;
@@ -58,9 +41,7 @@ mod socket;
 mod streaming;
 mod streams;
 mod unread_body;
-mod waiting;
 mod wakeups;
-mod watch;
 
 #[cfg(test)]
 mod tests;
@@ -73,8 +54,8 @@ use axum::http::HeaderValue;
 use quorate_api::{Mode, NodeId};
 
 use self::cluster_id::ClusterIdHeader;
-pub use self::messages::message_body;
-use self::page::LivePage;
+pub use self::handlers::messages::message_body;
+use self::handlers::page::LivePage;
 pub use self::router::{ClientInsight, HttpApi, router};
 pub use self::serve::{ServeOptions, serve_with};
 pub use self::slot::ApiSlot;

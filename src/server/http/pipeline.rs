@@ -20,7 +20,7 @@ use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Meta, Mode, Query, Revision};
 
 use super::bulk::page_if_long;
-use super::leases::check_ttl;
+use super::handlers::leases::check_ttl;
 use super::params::{self, EPOCH, GROUP, HIDDEN, LARGE_META, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
 use super::request_error::RequestError;

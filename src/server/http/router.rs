@@ -27,13 +27,14 @@ use quorate_api::{Code, Mode, ProblemBody, RelayedBody, header};
 use tower_service::Service;
 
 use super::endpoint::Endpoint;
+use super::handlers::{
+    batch, cluster, credentials, groups, health, leases, lookup, messages, names, nodes, page,
+    relay, watch,
+};
 use super::middleware::admit_and_count;
 use super::request_error::RequestError;
 use super::route::Route;
-use super::{
-    ApiContext, HttpConfig, batch, cluster, credentials, groups, health, leases, lookup, messages,
-    names, nodes, openapi, origins, page, relay, watch,
-};
+use super::{ApiContext, HttpConfig, openapi, origins};
 use crate::limits::{OpenConnections, Resource};
 use crate::service::Principal;
 

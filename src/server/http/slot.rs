@@ -21,7 +21,7 @@ use quorate_api::{Code, NodeId, ReadyBody};
 use tokio::sync::watch;
 
 use super::cluster_id::ClusterIdHeader;
-use super::health::waiting_metrics;
+use super::handlers::health::waiting_metrics;
 use super::request_error::RequestError;
 use super::response::{close_after, ok_json};
 use super::router::HttpApi;

@@ -19,13 +19,7 @@
 //! - [`identity_store`]: how a running node updates that identity, and which peers it admits
 //! - [`directory`]: the files of the data directory, which must stay in place while the node runs
 //! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
-//! - [`seeds`]: the requests that a node sends to its seeds
-//! - [`poll`]: what a node with an empty disk learns from the responses
-//! - [`bootstrap`]: how such a node looks for a cluster, and joins it
-//! - [`new_cluster`]: how such nodes agree on a new cluster if they find none
-//! - [`cluster_id_file`]: the record that keeps such a node from bootstrapping a second time
-//! - [`newcomers`]: how members add such a node, or let it replace a member
-//! - [`seed_check`]: how a member finds peers that have moved, and other clusters
+//! - [`joining`]: how a node finds its cluster, or bootstraps one
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster
 //! - [`membership_task`]: passes membership changes on, and detects the node's own removal
@@ -37,10 +31,8 @@
 //! - [`memory`]: the memory limit of the process, and how freed memory goes back to the system
 //! - `injected_bugs`: wrappers that inject bugs, only in test builds
 
-mod bootstrap;
 mod client_limits;
 mod cluster;
-mod cluster_id_file;
 pub mod config;
 mod cp_slot;
 mod credential_copy;
@@ -51,21 +43,17 @@ pub mod identity;
 pub mod identity_store;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod injected_bugs;
+pub mod joining;
 mod membership_task;
 pub mod memory;
 mod monitor;
-mod new_cluster;
-mod newcomers;
 #[expect(clippy::module_inception, reason = "the file is named after its type")]
 pub mod node;
 mod opening;
-mod poll;
 mod relay;
 mod reload;
 pub mod restore;
 pub mod security;
-mod seed_check;
-pub mod seeds;
 mod self_check;
 mod settings;
 mod start_error;

@@ -24,9 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
-use super::bootstrap::Newcomer;
 use super::cluster::{NodeView, observe_usage, redial_rejected};
-use super::cluster_id_file;
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use super::credential_copy::CredentialCopy;
@@ -35,14 +33,16 @@ use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
 use super::identity::{self, ClusterRecord, StoredIdentity};
 use super::identity_store::IdentityStore;
+use super::joining::bootstrap::Newcomer;
+use super::joining::cluster_id_file;
+use super::joining::newcomers::{self, Seed};
+use super::joining::seed_check::SeedCheck;
 use super::membership_task::MembershipTask;
 use super::monitor::Monitor;
-use super::newcomers::{self, Seed};
 use super::node::RunningNode;
 use super::opening::{Opening, check_peer_port, report_if_slow};
 use super::relay::Relay;
 use super::reload::FileReloader;
-use super::seed_check::SeedCheck;
 use super::self_check::SelfCheck;
 use super::settings::{
     advertised_peer_address, gossip_config, memory_notice, own_info, raft_config,

@@ -7,7 +7,7 @@ use crate::delivery::RoutedMessage;
 use crate::net::connection::from_payload;
 use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::link_table::LinkReport;
-use crate::node::seeds::{SeedRequest, SeedResponse};
+use crate::node::joining::seeds::{SeedRequest, SeedResponse};
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{decode_request, decode_response};

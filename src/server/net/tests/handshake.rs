@@ -12,7 +12,7 @@ use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION_MIN, Purpose};
 use crate::net::link_table::{LinkReport, Measurement};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
-use crate::node::seeds::{EmptyNode, SeedRequest, SeedResponse};
+use crate::node::joining::seeds::{EmptyNode, SeedRequest, SeedResponse};
 
 #[test]
 fn the_handshake_has_its_golden_bytes() {

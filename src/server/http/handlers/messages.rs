@@ -18,13 +18,13 @@ use quorate_api::{
 };
 use serde_json::value::RawValue;
 
-use super::openapi::InboxEventSchema;
-use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::{Retry, ok_json};
-use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
-use super::streams::StreamKind;
+use crate::http::openapi::InboxEventSchema;
+use crate::http::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, ok_json};
+use crate::http::route::{HandlerResult, REGISTRY_FAILURES, Route};
+use crate::http::streams::StreamKind;
 use crate::messages::{Delivery, InboxReader};
 
 const OWNER: Param = Param::path(

@@ -12,12 +12,12 @@ use quorate_api::{
     Problem, ProblemBody, write,
 };
 
-use super::bulk::SHORT_LIST_LEN;
-use super::params::{ENTRY_OPTIONS, LARGE_META};
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::json;
-use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
+use crate::http::bulk::SHORT_LIST_LEN;
+use crate::http::params::{ENTRY_OPTIONS, LARGE_META};
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::json;
+use crate::http::route::{HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::SMALL_COMMAND_BYTES;
 
 pub fn routes() -> Vec<Route> {

@@ -35,15 +35,15 @@ use quorate_api::injected;
 use tokio::time::Instant;
 
 use super::bootstrap::{Delay, Newcomer};
-use super::identity::{BootstrapProposal, ClusterRecord};
 use super::poll::{InitialMember, Observations, PollRound};
 use super::seeds::EmptyNode;
 use crate::cluster::ClusterMember;
+use crate::node::identity::{BootstrapProposal, ClusterRecord};
 
 impl Newcomer {
     /// Takes the next step of a bootstrap, after a round in which no response has shown a cluster.
     /// `started_at` is the time at which this node began to poll.
-    pub(super) async fn try_bootstrap(
+    pub(in crate::node) async fn try_bootstrap(
         &self,
         round: &PollRound,
         observations: &Observations,

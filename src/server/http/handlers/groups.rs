@@ -16,15 +16,15 @@ use quorate_api::{
 };
 use utoipa::openapi::schema::Array;
 
-use super::openapi::MEMBERSHIP;
-use super::params::{
+use crate::http::openapi::MEMBERSHIP;
+use crate::http::params::{
     AFTER, ENTRY_OPTIONS, GROUP, HIDDEN, JOINS_HIDDEN, KEEP_META, Kind, LIMIT, LIST_OPTIONS,
     MEMBER, PREFIX, Param, TOKEN, WRITE_OPTIONS,
 };
-use super::request::{HttpRequest, parse_optional_json};
-use super::request_error::RequestError;
-use super::response::json;
-use super::route::{
+use crate::http::request::{HttpRequest, parse_optional_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::json;
+use crate::http::route::{
     ENTRY_REJECTIONS, HandlerResult, JSON, REGISTRY_FAILURES, Route, describe_response, schema_ref,
 };
 use crate::limits::{Permit, Resource};

@@ -24,8 +24,8 @@ use axum::http::{Response, Uri};
 use data_encoding::BASE64;
 use ring::digest::{SHA256, digest};
 
-use super::request::HttpRequest;
-use super::route::HandlerResult;
+use crate::http::request::HttpRequest;
+use crate::http::route::HandlerResult;
 use crate::live_page;
 
 /// The text of the page, which is built once and shared by all responses.

@@ -8,12 +8,12 @@ use std::io::{self, ErrorKind};
 
 use quorate_input::Text;
 
-use super::config::Config;
 use crate::env::Env;
+use crate::node::config::Config;
 
 /// Returns the id of the cluster in which this node has been. Only a missing file shows that there
 /// is none.
-pub(super) async fn read(env: &Env, config: &Config) -> io::Result<Option<String>> {
+pub(in crate::node) async fn read(env: &Env, config: &Config) -> io::Result<Option<String>> {
     let Some(path) = config.cluster_id_file.clone() else { return Ok(None) };
     let disk = env.disk.clone();
     let reading = env.spawn_blocking(move || disk.read(&path));
@@ -27,7 +27,7 @@ pub(super) async fn read(env: &Env, config: &Config) -> io::Result<Option<String
 }
 
 /// Records the id of this node's cluster. A node that cannot do so still serves.
-pub(super) async fn record(env: &Env, config: &Config, cluster: &str) {
+pub(in crate::node) async fn record(env: &Env, config: &Config, cluster: &str) {
     let Some(path) = config.cluster_id_file.clone() else { return };
     if read(env, config).await.is_ok_and(|id| id.as_deref() == Some(cluster)) {
         return;

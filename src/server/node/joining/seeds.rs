@@ -17,12 +17,12 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::config::Config;
-use super::identity::{BootstrapProposal, ClusterRecord};
 use crate::net::connection::{from_payload, to_payload};
 use crate::net::identity::{NO_ID, Purpose};
 use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
+use crate::node::config::Config;
+use crate::node::identity::{BootstrapProposal, ClusterRecord};
 
 /// The time for a dial and a request, which take five round trips with TLS.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -18,11 +18,11 @@ use quorate_api::{Code, NodeId, RelayedBody};
 use tokio::time::Instant;
 
 use super::nodes::{NODE, node_id_in_path};
-use super::params::{Kind, Param, TIMEOUT, timeout_in_query};
-use super::request::HttpRequest;
-use super::request_error::RequestError;
-use super::response::{node_failure_response, ok_json};
-use super::route::{HandlerResult, NODE_FAILURES, Route};
+use crate::http::params::{Kind, Param, TIMEOUT, timeout_in_query};
+use crate::http::request::HttpRequest;
+use crate::http::request_error::RequestError;
+use crate::http::response::{node_failure_response, ok_json};
+use crate::http::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::limits::WindowKind;
 use crate::service::RelayedRequest;
 
@@ -88,7 +88,7 @@ async fn relay(request: HttpRequest) -> HandlerResult {
 
 /// Builds the `GET` for a path with its query string. Returns `None` if the path may not be
 /// relayed.
-pub(super) fn relayed_request(path: &str) -> Option<Request> {
+pub(in crate::http) fn relayed_request(path: &str) -> Option<Request> {
     let path = path.parse::<PathAndQuery>().ok()?;
     if !PATHS.contains(&path.path()) {
         return None;

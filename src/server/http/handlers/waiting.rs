@@ -13,12 +13,12 @@ use quorate_api::{
 };
 use tokio::time::sleep;
 
-use super::params::Param;
-use super::request::HttpRequest;
-use super::request_error::RequestError;
-use super::response::Retry;
-use super::route::HandlerResult;
-use super::streams::StreamKind;
+use crate::http::params::Param;
+use crate::http::request::HttpRequest;
+use crate::http::request_error::RequestError;
+use crate::http::response::Retry;
+use crate::http::route::HandlerResult;
+use crate::http::streams::StreamKind;
 use crate::limits::Resource;
 use crate::registry::{QueryOptions, QueuedName};
 use crate::service::{Preconditions, WriteOptions};

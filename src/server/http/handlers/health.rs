@@ -10,13 +10,13 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::{Code, FailureReason, Mode, ReadyBody};
 
-use super::auth::{AuthError, bearer_token};
-use super::params::{Kind, Param, TIMEOUT};
-use super::request::HttpRequest;
-use super::request_error::RequestError;
-use super::response::{node_failure_response, ok_json, typed_response};
-use super::route::{HandlerResult, NODE_FAILURES, Route, describe_response, text_schema};
-use super::streams::StreamKind;
+use crate::http::auth::{AuthError, bearer_token};
+use crate::http::params::{Kind, Param, TIMEOUT};
+use crate::http::request::HttpRequest;
+use crate::http::request_error::RequestError;
+use crate::http::response::{node_failure_response, ok_json, typed_response};
+use crate::http::route::{HandlerResult, NODE_FAILURES, Route, describe_response, text_schema};
+use crate::http::streams::StreamKind;
 use crate::limits::Resource;
 use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape, WaitingScrape};
 use crate::service::WaitingService;
@@ -154,7 +154,10 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
 }
 
 /// Serves `/metrics` on a node whose API has not started yet.
-pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
+pub(in crate::http) fn waiting_metrics(
+    service: &WaitingService,
+    headers: &HeaderMap,
+) -> Response<Body> {
     match service.meter(bearer_token(headers).ok()) {
         Ok(meter) => typed_response(200, CONTENT_TYPE, WaitingScrape(meter.clone()).text()),
         Err(error) => AuthError::of(error, headers).respond(&Method::GET),

@@ -25,9 +25,6 @@ use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::config::Config;
-use super::identity::StoredIdentity;
-use super::identity_store::IdentityStore;
 use super::seeds::{
     RESPONSE_TIMEOUT, SeedReply, SeedRequest, SeedResponse, SeedSurvey, ask, survey,
 };
@@ -37,6 +34,9 @@ use crate::net::identity::NodeInfo;
 use crate::net::peers::ForeignMember;
 use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
+use crate::node::config::Config;
+use crate::node::identity::StoredIdentity;
+use crate::node::identity_store::IdentityStore;
 
 /// The first pause between two rounds of requests. An unconfirmed cluster of one never backs off.
 const PAUSE_MIN: Duration = Duration::from_millis(500);

@@ -24,14 +24,14 @@ use quorate_api::{
     Query, Rejection, Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
 };
 
-use super::params::{
+use crate::http::params::{
     AFTER, FORWARD, HIDDEN, Kind, LARGE_META, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT,
     TOKEN, WRITE_OPTIONS,
 };
-use super::request::{HttpRequest, parse_json, parse_optional_json};
-use super::request_error::RequestError;
-use super::response::{Retry, json, ok_json};
-use super::route::{HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
+use crate::http::request::{HttpRequest, parse_json, parse_optional_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, json, ok_json};
+use crate::http::route::{HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
 use crate::limits::{WindowKind, WorkClass};
 use crate::registry::KeepAlive;
 use crate::service::{Preconditions, WriteOptions};
@@ -42,7 +42,7 @@ const LEASE: Param = Param::path(
     "The lease's id: 1 to 128 visible ASCII characters, percent-encoded.",
 );
 
-pub(super) const CREDENTIAL: Param =
+pub(in crate::http) const CREDENTIAL: Param =
     Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
 
 const HELD_TOKEN: Param = TOKEN.with_description(
@@ -168,7 +168,7 @@ fn read_terms(
 }
 
 /// Rejects a TTL that is out of range.
-pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
+pub(in crate::http) fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Err(RequestError::malformed(format!(
             "ttl_ms must be from {TTL_MS_MIN} to {TTL_MS_MAX}"

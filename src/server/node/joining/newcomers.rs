@@ -25,15 +25,15 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::cluster::NodeView;
-use super::flags::{node_name, peer_address};
-use super::identity::ClusterRecord;
 use super::seeds::{
     JOIN_TIMEOUT, RESPONSE_TIMEOUT, RESTORE_ADVICE, SeedRequest, SeedResponse, ask,
 };
 use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::metrics::AUDIT;
 use crate::net::connection::{Connection, from_payload, to_payload};
+use crate::node::cluster::NodeView;
+use crate::node::flags::{node_name, peer_address};
+use crate::node::identity::ClusterRecord;
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;

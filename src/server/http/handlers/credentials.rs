@@ -11,15 +11,15 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::leases::CREDENTIAL;
-use super::params::{Kind, Param, TIMEOUT};
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::{Retry, node_failure_response, ok_json};
-use super::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::credentials::{
     CredentialChange, CredentialRejection, NewToken, Rights, TokenHash, generate_token,
     parse_token_id,
 };
+use crate::http::params::{Kind, Param, TIMEOUT};
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, node_failure_response, ok_json};
+use crate::http::route::{HandlerResult, NODE_FAILURES, Route};
 use crate::registry::CommandFailure;
 
 const TOKEN_ID: Param =

@@ -22,16 +22,16 @@ use quorate_api::{
     InvalidCondition, META_LEN_MAX, Mode, Name, NameSelection, NamesBody, Query, RegisterBody,
 };
 
-use super::openapi::NAME_ENTRY;
-use super::params::{
+use super::waiting::WAIT;
+use crate::http::openapi::NAME_ENTRY;
+use crate::http::params::{
     self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LARGE_META, LIMIT, LIST_OPTIONS, NAME, PREFIX,
     Param, Params, RESERVE, TOKEN, WRITE_OPTIONS,
 };
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::ok_json;
-use super::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
-use super::waiting::WAIT;
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::ok_json;
+use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");

@@ -14,11 +14,11 @@ use quorate_api::{
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
-use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::{Retry, node_failure_response, ok_json};
-use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, describe_response};
+use crate::http::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, node_failure_response, ok_json};
+use crate::http::route::{HandlerResult, JSON, NODE_FAILURES, Route, describe_response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
 const FAULTS_OFF: &str = "fault injection is disabled; start the server with --enable-faults";

@@ -20,17 +20,17 @@ use quorate_api::{
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
-use super::params::{Kind, Param, TIMEOUT};
-use super::request::{HttpRequest, parse_optional_json};
-use super::request_error::RequestError;
-use super::response::{Retry, node_failure_response, ok_json};
-use super::route::{
+use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::http::params::{Kind, Param, TIMEOUT};
+use crate::http::request::{HttpRequest, parse_optional_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, node_failure_response, ok_json};
+use crate::http::route::{
     HandlerResult, NODE_FAILURES, Route, describe_response, text_header, text_schema,
 };
-use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::CommandFailure;
 
-pub(super) const NODE: Param =
+pub(in crate::http) const NODE: Param =
     Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
 
 /// The advice that ends an error about a server that may be unreachable.
@@ -296,7 +296,7 @@ fn explain(rejection: &MembershipRejection) -> String {
 }
 
 /// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
-pub(super) fn node_id_in_path(request: &HttpRequest) -> Result<NodeId, RequestError> {
+pub(in crate::http) fn node_id_in_path(request: &HttpRequest) -> Result<NodeId, RequestError> {
     let text = request.raw_path_param(&NODE).unwrap_or_default();
     match text.parse::<NodeId>() {
         Ok(id) if id.to_string() == text => check_id(id),

@@ -21,9 +21,6 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::config::Config;
-use super::identity::{BootstrapProposal, ClusterRecord};
-use super::identity_store::IdentityStore;
 use super::poll::{Observation, Observations, PollRound};
 use super::seeds::{
     EmptyNode, RESTORE_ADVICE, SeedReply, SeedRequest, SeedResponse, SeedSurvey, ask, survey,
@@ -32,6 +29,9 @@ use crate::env::Env;
 use crate::net::identity::NO_ID;
 use crate::net::shared::DialError;
 use crate::net::transport::PeerTransport;
+use crate::node::config::Config;
+use crate::node::identity::{BootstrapProposal, ClusterRecord};
+use crate::node::identity_store::IdentityStore;
 
 /// The pause between two rounds of requests.
 const SHORT_PAUSE: Duration = Duration::from_millis(50);
@@ -64,17 +64,17 @@ pub struct Newcomer {
 
 /// The reason why a round of requests did not result in a cluster, and the pause until the next
 /// round.
-pub(super) struct Delay {
+pub(in crate::node) struct Delay {
     reason: String,
     pause: Duration,
 }
 
 impl Delay {
-    pub(super) fn short(reason: impl Into<String>) -> Self {
+    pub(in crate::node) fn short(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), pause: SHORT_PAUSE }
     }
 
-    pub(super) fn long(reason: impl Into<String>) -> Self {
+    pub(in crate::node) fn long(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), pause: LONG_PAUSE }
     }
 }
@@ -337,7 +337,7 @@ impl Newcomer {
 
     /// Returns the reason why this node must not bootstrap a cluster, if there is one. The other
     /// nodes get it in the response to their polls, and then do not bootstrap either.
-    pub(super) fn objection(&self) -> Option<String> {
+    pub(in crate::node) fn objection(&self) -> Option<String> {
         let name = &self.name;
 
         // A cluster may have grown beyond its seeds. If the seeds then lose their disks, only the

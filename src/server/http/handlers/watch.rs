@@ -27,14 +27,14 @@ use quorate_api::{
     WatchRequest, event, header,
 };
 
-use super::heartbeats::with_heartbeats;
-use super::openapi::WatchEventSchema;
-use super::params::{HIDDEN, Kind, Param, Params, TIMEOUT};
-use super::request::HttpRequest;
-use super::request_error::RequestError;
-use super::route::{HandlerResult, REGISTRY_FAILURES, Route};
-use super::streams::StreamKind;
-use super::wakeups::poll_when_woken;
+use crate::http::heartbeats::with_heartbeats;
+use crate::http::openapi::WatchEventSchema;
+use crate::http::params::{HIDDEN, Kind, Param, Params, TIMEOUT};
+use crate::http::request::HttpRequest;
+use crate::http::request_error::RequestError;
+use crate::http::route::{HandlerResult, REGISTRY_FAILURES, Route};
+use crate::http::streams::StreamKind;
+use crate::http::wakeups::poll_when_woken;
 use crate::limits::{ConnectionTurns, CpuJob, WorkClass};
 use crate::registry::WatchItem;
 use crate::service::{Forbidden, VisibleWatch};

@@ -17,13 +17,13 @@ use quorate_api::{
     Rejection, batch,
 };
 
-use super::endpoint::take_or_reject;
 use super::names::CONDITION_REJECTIONS;
-use super::params::{KEEP_META, LARGE_META, WRITE_OPTIONS};
-use super::request::{HttpRequest, parse_json};
-use super::request_error::RequestError;
-use super::response::{Retry, json, ok_json, problem_response};
-use super::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
+use crate::http::endpoint::take_or_reject;
+use crate::http::params::{KEEP_META, LARGE_META, WRITE_OPTIONS};
+use crate::http::request::{HttpRequest, parse_json};
+use crate::http::request_error::RequestError;
+use crate::http::response::{Retry, json, ok_json, problem_response};
+use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::{Resource, SMALL_COMMAND_BYTES};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 use crate::service::Preconditions;

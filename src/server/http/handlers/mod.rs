@@ -1,0 +1,22 @@
+//! The handlers of all routes. Each file lists its routes in `routes()`, and declares each route
+//! above its handler.
+//!
+//! - For both modes: [`names`], [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`],
+//!   [`messages`]
+//! - For requests that wait for a name: [`waiting`]
+//! - For the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`], [`page`]
+
+pub mod batch;
+pub mod cluster;
+pub mod credentials;
+pub mod groups;
+pub mod health;
+pub mod leases;
+pub mod lookup;
+pub mod messages;
+pub mod names;
+pub mod nodes;
+pub mod page;
+pub mod relay;
+pub mod waiting;
+pub mod watch;
