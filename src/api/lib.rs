@@ -41,8 +41,6 @@
 
 // The hidden modules are shared by Quorate's own crates, and are not meant for clients.
 #[doc(hidden)]
-pub mod connection_table;
-#[doc(hidden)]
 pub mod injected_bugs;
 #[cfg(feature = "memory")]
 #[doc(hidden)]

@@ -20,8 +20,8 @@ use quorate_client::{
     AccessError, BuildError, Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error,
     UrlError,
 };
-use quorate_input::{Pem, Text, list_item};
-use quorate_server::{STDERR, number};
+use quorate_input::{Pem, Text, list_item, number};
+use quorate_process::STDERR;
 use tokio::time::sleep;
 use tokio_rustls::rustls;
 

@@ -16,7 +16,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_agent::FRESHNESS;
-use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat, STDERR};
+use quorate_process::STDERR;
+use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
 use tracing_subscriber::filter::FilterExt;

@@ -33,7 +33,8 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use quorate_server::{LogQueue, RELEASE, STDERR, STDOUT, Versions};
+use quorate_process::{LogQueue, STDERR, STDOUT};
+use quorate_server::{RELEASE, Versions};
 
 use self::entries::registry;
 use self::groups::{messages, run};

@@ -1,8 +1,9 @@
-//! Reads what users write: text files, PEM, lists and secrets. All of Quorate reads them here, so
-//! that a file means the same to every part. No error quotes its input, which may be a secret.
+//! Reads what users write: text files, PEM, lists, numbers and secrets. All of Quorate reads them
+//! here, so that they mean the same everywhere. No error quotes its input, which may be a secret.
 
 #![forbid(unsafe_code)]
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::{fs, io};
 
@@ -151,5 +152,27 @@ impl Pem {
 
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, PemError> {
         PrivateKeyDer::from_pem_slice(self.0.as_bytes()).map_err(|_| PemError::NoKey)
+    }
+}
+
+/// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
+/// those of clap's own parser. `T` is the type of the flag's field, and the traits of the returned
+/// closure are those that clap requires.
+pub fn number<T: TryFrom<u64> + 'static>(
+    bounds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
+    move |text| {
+        if let Ok(number) = text.parse::<u64>()
+            && bounds.contains(&number)
+            && let Ok(number) = T::try_from(number)
+        {
+            return Ok(number);
+        }
+
+        let min = bounds.start();
+        match *bounds.end() {
+            u64::MAX => Err(format!("expected a whole number of at least {min}")),
+            max => Err(format!("expected a whole number from {min} to {max}")),
+        }
     }
 }

@@ -25,7 +25,7 @@
 //! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
 //! To read the code, begin with `docs/internals/architecture.md` in the repository.
 
-// `println!` and `eprintln!` block if nobody reads the output. Use `log_queue` instead.
+// `println!` and `eprintln!` block if nobody reads the output. Use `STDERR` instead.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 // `clippy.toml` forbids direct use of the clock, the disk, the network and threads, so that the
 // simulation can replace them (see `env`). Unit tests may use the real ones.
@@ -40,7 +40,6 @@ mod gossip;
 mod http;
 mod limits;
 mod live_page;
-mod log_queue;
 mod messages;
 mod metrics;
 mod net;
@@ -60,11 +59,10 @@ pub use crate::credentials::{
 };
 pub use crate::env::Env;
 pub use crate::http::message_body;
-pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
 pub use crate::metrics::AUDIT;
 pub use crate::net::identity::{RELEASE, Versions};
 pub use crate::node::config::{Config, ConflictPolicy, LogFormat, ServeArgs};
-pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
+pub use crate::node::flags::{host_pattern, node_name, peer_address};
 pub use crate::node::identity::StoredIdentity;
 pub use crate::node::memory::{cgroup_limit, purge_in_background};
 pub use crate::node::node::RunningNode;

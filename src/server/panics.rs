@@ -14,7 +14,7 @@ use std::future::Future;
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 use std::{process, thread};
 
-use crate::log_queue::{LogQueue, STDERR};
+use quorate_process::{LogQueue, STDERR};
 
 /// The exit code of a node that cannot continue.
 const EXIT_FAILED: i32 = 3;

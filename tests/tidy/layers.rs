@@ -9,7 +9,6 @@ use super::{Source, Violation, assert_none, product_sources, read};
 
 /// Each layer, with the layers of the same crate that it may import.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("api/connection_table", &[]),
     ("api/injected_bugs", &[]),
     ("api/model", &[]),
     ("api/wire", &["model"]),
@@ -64,10 +63,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/messages", &["registry"]),
     ("server/limits", &["metrics"]),
     ("server/feed", &["limits", "registry"]),
-    ("server/log_queue", &[]),
-    ("server/panics", &["log_queue"]),
+    ("server/panics", &[]),
     ("server/live_page", &[]),
-    ("server/metrics", &["cluster", "log_queue"]),
+    ("server/metrics", &["cluster"]),
     ("server/env", &["panics"]),
     ("server/trust", &[]),
     ("server/net", &["panics", "env", "trust"]),

@@ -11,7 +11,7 @@ use quorate_api::{
     Page, Query, QueryResult, Reply,
 };
 use quorate_client::{CallOptions, Client, Error};
-use quorate_server::number;
+use quorate_input::number;
 
 use super::hold::parse_ttl;
 use crate::cli::connect::UsageError;

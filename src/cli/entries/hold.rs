@@ -17,7 +17,7 @@ use quorate_api::{
     lease, write,
 };
 use quorate_client::{Client, ClientEvent, Election, Error, HeldEntry, MoveReason};
-use quorate_server::{STDERR, STDOUT};
+use quorate_process::{STDERR, STDOUT};
 
 use crate::cli::Exit;
 use crate::cli::connect::{Connect, Failure, UsageError, explain, explain_wait};

@@ -13,7 +13,8 @@ use quorate_api::{
     SentBody, write,
 };
 use quorate_client::{Error, Inbox, InboxUpdate};
-use quorate_server::{message_body, number};
+use quorate_input::number;
+use quorate_server::message_body;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 

@@ -19,7 +19,7 @@ use anyhow::Context;
 use clap::Args;
 use quorate_api::{Group, Member, Meta};
 use quorate_client::{Client, Error};
-use quorate_server::STDERR;
+use quorate_process::STDERR;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -16,7 +16,7 @@ use clap::builder::NonEmptyStringValueParser;
 use hyper::header::{HeaderName, HeaderValue};
 use jiff::SignedDuration;
 use quorate_agent::{HealthProbe, HealthStatus, HealthTracker, HttpProbe, Redirects, Thresholds};
-use quorate_server::number;
+use quorate_input::number;
 use tokio::time::{sleep, timeout};
 
 use crate::cli::connect::UsageError;

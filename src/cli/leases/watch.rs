@@ -14,7 +14,7 @@ use quorate_api::{
     Change, EndReason, Entry, Filter, Group, Mode, Name, Position, Revision, WatchEvent, event,
 };
 use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
-use quorate_server::number;
+use quorate_input::number;
 use serde::Serialize;
 use serde_json::value::RawValue;
 

@@ -24,7 +24,8 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use quorate_api::{Mode, NodeId, SERVERS_MAX};
 use quorate_client::{Call, CallOptions, ServerClient};
-use quorate_server::{ConflictPolicy, StoredIdentity, host_pattern, identity, number};
+use quorate_input::number;
+use quorate_server::{ConflictPolicy, StoredIdentity, host_pattern, identity};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 

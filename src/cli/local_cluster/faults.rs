@@ -18,7 +18,7 @@ use axum::http::StatusCode;
 use clap::{Args, Subcommand};
 use quorate_api::{Faults, LinkFault, NodeId, PeerFaults};
 use quorate_client::{Call, CallOptions, ServerClient};
-use quorate_server::number;
+use quorate_input::number;
 
 use super::control::{CONTROL_PORT_OFFSET, HTTP_PORT, NodeAction, NodeBody, PORT_VARIABLE};
 use super::supervise::ProcessState;

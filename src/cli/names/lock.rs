@@ -20,7 +20,7 @@ use clap::Args;
 use futures_util::FutureExt;
 use quorate_api::{Meta, Mode, Name, Owner};
 use quorate_client::{BootInstant, Client, HeldEntryLoss, LeaseLoss, Permit, PermitLoss};
-use quorate_server::STDERR;
+use quorate_process::STDERR;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_api::{Entry, Meta, Mode, Name, Owner, Rejection};
 use quorate_client::{Client, Election, Error, Permit, RecipeError, Semaphore, WaitReason};
-use quorate_server::STDERR;
+use quorate_process::STDERR;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 

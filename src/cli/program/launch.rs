@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{self, Command};
 
 use libc::pid_t;
-use quorate_server::{LogQueue, STDERR};
+use quorate_process::{LogQueue, STDERR};
 
 use super::messages::Setup;
 use super::signals::InheritedSignals;

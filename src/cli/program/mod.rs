@@ -47,7 +47,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
 
 use anyhow::Context;
-use quorate_server::{LogQueue, STDERR};
+use quorate_process::{LogQueue, STDERR};
 use rustix::process::{Pid, test_kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};

@@ -9,12 +9,12 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_input::number;
 use quorate_referee::{
     CheckOptions, CheckResult, CheckedHistory, ComparedResult, Findings, HistoryModel,
     InitialValue, ResultCount, ResultKind, check_file, check_runs, compare_results, read_expected,
     read_runs, write_report,
 };
-use quorate_server::number;
 use rayon::prelude::*;
 
 use super::verdicts::print_report;

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use quorate_input::list_item;
+use quorate_input::{list_item, number};
 use quorate_referee::{FaultChoice, FaultKind, SCENARIOS};
-use quorate_server::number;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {

@@ -18,8 +18,9 @@ use quorate_agent::{
 };
 use quorate_api::Mode;
 use quorate_client::Client;
-use quorate_input::list_item;
-use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
+use quorate_input::{list_item, number};
+use quorate_process::STDOUT;
+use quorate_server::{LogFormat, cgroup_limit, host_pattern};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 

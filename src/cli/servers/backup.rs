@@ -22,9 +22,10 @@ use clap::Args;
 use jiff::{SignedDuration, Timestamp};
 use quorate_api::{Holder, LeaseStatus, Mode};
 use quorate_client::{Call, Cause, Client, Download, Error};
+use quorate_input::number;
 use quorate_server::{
     BackupCheck, BackupDefect, BackupError, BackupHeader, FIRST_REVISION_MAX, Restored, Source,
-    VerifiedBackup, node_name, number, peer_address, restore, verify_backup,
+    VerifiedBackup, node_name, peer_address, restore, verify_backup,
 };
 
 use crate::cli::Exit;

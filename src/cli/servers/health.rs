@@ -13,7 +13,8 @@ use axum::http::StatusCode;
 use clap::Args;
 use quorate_api::{Mode, NodeId, ProblemBody, ReadyBody};
 use quorate_client::{Access, Cause, ServerClient, TlsIdentity};
-use quorate_server::{ServeArgs, number};
+use quorate_input::number;
+use quorate_server::ServeArgs;
 use tokio::time::sleep;
 
 use super::systemd::Readiness;

@@ -15,9 +15,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_server::{
-    Config, Env, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic,
-};
+use quorate_process::{STDERR, STDOUT};
+use quorate_server::{Config, Env, LogFormat, RunningNode, ServeArgs, end_process_on_panic};
 use tokio::io::AsyncReadExt;
 
 use super::health::HealthArgs;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use clap::Args;
-use quorate_server::number;
+use quorate_input::number;
 use tokio::time::{Instant, sleep};
 
 /// The variable in which systemd passes the address for reports.

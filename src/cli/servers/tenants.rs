@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_api::{CredentialName, Mode, RegistryUsage, UsageBody, without_reserve, write};
 use quorate_client::{Call, Client};
-use quorate_server::number;
+use quorate_input::number;
 
 use super::status::format_size;
 use crate::cli::Exit;

@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_api::ConnectionUsage;
-use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover};
+use quorate_process::connection_table::{ConnectionId, ConnectionTable, Turnover};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};

@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use quorate_api::CredentialName;
-use quorate_api::connection_table::source_of;
+use quorate_process::connection_table::source_of;
 
 /// A group of clients whose usage is added up. The limits protect tenants from each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -24,13 +24,13 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::Registry;
 use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState, TableLimit};
+use quorate_process::STDERR;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::histogram::Histogram;
 use super::page::Page;
 use super::requests::RequestCounts;
 use super::{ByMode, FileGauges, Meter, descriptor_limit};
-use crate::log_queue::STDERR;
 
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 

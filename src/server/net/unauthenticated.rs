@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
+use quorate_process::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 

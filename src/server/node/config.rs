@@ -22,9 +22,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_api::Mode;
 use quorate_api::injected_bugs::InjectedBugs;
-use quorate_input::list_item;
+use quorate_input::{list_item, number};
 
-use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
+use super::flags::{host_pattern, memory_size, node_name, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
 use crate::limits::BUDGET_DEFAULT;

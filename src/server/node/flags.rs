@@ -4,8 +4,6 @@
 //! of the flag. Each error therefore says what was expected, such as "expected a whole number from
 //! 1 to 1000". Checks that involve several flags are in `config.rs`.
 
-use std::ops::RangeInclusive;
-
 use bytesize::ByteSize;
 
 use crate::limits::BUDGET_MIN;
@@ -19,28 +17,6 @@ const HOST_LABEL_LEN_MAX: usize = 50;
 const ADDRESS_LEN_MAX: usize = 260;
 /// The default port of `--peer`.
 const DEFAULT_PEER_PORT: u16 = 7501;
-
-/// Returns a parser for whole numbers within bounds. Its errors name the bounds in words, unlike
-/// those of clap's own parser. `T` is the type of the flag's field, and the traits of the returned
-/// closure are those that clap requires.
-pub fn number<T: TryFrom<u64> + 'static>(
-    bounds: RangeInclusive<u64>,
-) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
-    move |text| {
-        if let Ok(number) = text.parse::<u64>()
-            && bounds.contains(&number)
-            && let Ok(number) = T::try_from(number)
-        {
-            return Ok(number);
-        }
-
-        let min = bounds.start();
-        match *bounds.end() {
-            u64::MAX => Err(format!("expected a whole number of at least {min}")),
-            max => Err(format!("expected a whole number from {min} to {max}")),
-        }
-    }
-}
 
 /// Parses a value of `--memory`, such as `512MiB`, and returns the number of bytes.
 pub fn memory_size(text: &str) -> Result<usize, String> {

@@ -19,9 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use quorate_input::Text;
+use quorate_input::{Text, number};
 
-use super::flags::number;
 use super::reload::{FileReloader, Validation};
 use crate::credentials::{CredentialsError, CredentialsFile};
 use crate::http::ServeOptions;

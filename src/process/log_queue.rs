@@ -5,12 +5,6 @@
 //! only put their lines into a queue, and a dedicated thread writes them. If the queue fills up,
 //! the node loses log lines but keeps running.
 
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "standard error belongs to the process, not to a node"
-)]
-
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
