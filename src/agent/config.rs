@@ -4,8 +4,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_api::Mode;
 
 use crate::catalog::{CatalogMode, Host};
@@ -98,7 +99,7 @@ impl AdvertisedAddress {
         if let Some(host) = &self.configured {
             return Some(host.clone());
         }
-        let detected = *self.detected.lock().unwrap_or_else(PoisonError::into_inner);
+        let detected = *self.detected.lock();
         detected.map(Host::Ip)
     }
 
@@ -108,7 +109,7 @@ impl AdvertisedAddress {
 
     /// Records a detected address, and returns the previous one.
     pub(crate) fn replace_detected(&self, ip: IpAddr) -> Option<IpAddr> {
-        self.detected.lock().unwrap_or_else(PoisonError::into_inner).replace(ip)
+        self.detected.lock().replace(ip)
     }
 }
 

@@ -13,9 +13,10 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_process::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -188,11 +189,7 @@ impl Connections {
 
     /// Returns the number of blocking slots that are taken.
     pub fn blocking_queries(&self) -> usize {
-        self.tables().blocking.len()
-    }
-
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock().blocking.len()
     }
 
     fn now_ms(&self) -> u64 {
@@ -207,7 +204,7 @@ impl Connections {
         let accepted_ms = self.now_ms();
         let activity = Activity::Opening;
         let group = ConnectionGroup { source, activity };
-        let id = self.tables().evictable.insert(group, WEIGHT, accepted_ms, closing.clone());
+        let id = self.tables.lock().evictable.insert(group, WEIGHT, accepted_ms, closing.clone());
 
         let row = Mutex::new(EvictableRow { id, activity });
         Admission {
@@ -243,7 +240,7 @@ impl Connections {
 
     /// Closes one connection, normally the oldest of the largest group.
     fn evict(&self) -> Eviction {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let victim = match tables.evictable.turnover(self.now_ms()) {
             Some(Turnover::Evict(id)) => id,
             Some(Turnover::WaitMs(left)) => {
@@ -265,18 +262,14 @@ impl Connections {
 }
 
 impl Admission {
-    fn row(&self) -> MutexGuard<'_, EvictableRow> {
-        self.row.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn activity(&self) -> Activity {
-        self.row().activity
+        self.row.lock().activity
     }
 
     /// Moves the connection to the back of the eviction queue for this activity.
     pub fn begin(&self, activity: Activity) {
-        let mut tables = self.connections.tables();
-        let mut row = self.row();
+        let mut tables = self.connections.tables.lock();
+        let mut row = self.row.lock();
         tables.evictable.remove(row.id);
 
         let group = ConnectionGroup { source: self.source, activity };
@@ -290,8 +283,8 @@ impl Admission {
 
     /// Takes a free slot, or a slot of a larger group. Returns `None` if there is neither.
     pub fn take_blocking_slot(&self) -> Option<BlockingSlot<'_>> {
-        let mut tables = self.connections.tables();
-        let row = *self.row();
+        let mut tables = self.connections.tables.lock();
+        let row = *self.row.lock();
         let group = ConnectionGroup { source: self.source, activity: row.activity };
 
         // A quarter of the connections stays evictable, so that a new one always finds room.
@@ -311,8 +304,8 @@ impl Admission {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        let id = self.row().id;
-        self.connections.tables().evictable.remove(id);
+        let id = self.row.lock().id;
+        self.connections.tables.lock().evictable.remove(id);
     }
 }
 
@@ -325,7 +318,7 @@ impl BlockingSlot<'_> {
 
 impl Drop for BlockingSlot<'_> {
     fn drop(&mut self) {
-        self.admission.connections.tables().blocking.remove(self.id);
+        self.admission.connections.tables.lock().blocking.remove(self.id);
         self.admission.begin(self.admission.activity());
     }
 }

@@ -10,11 +10,12 @@
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorate_agent::FRESHNESS;
 use quorate_process::STDERR;
 use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat};
@@ -186,13 +187,9 @@ impl RepeatFilter {
         (Self { recent: Arc::default(), wakeups }, receiver)
     }
 
-    fn recent(&self) -> MutexGuard<'_, HashMap<LineKey, RecentLine>> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records an occurrence of a line, and returns whether to log it.
     fn admit(&self, key: LineKey, level: Level, now: Instant) -> bool {
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         if recent.len() >= LINES_MAX {
             recent.retain(|_, line| !line.is_expired(now));
         }
@@ -231,7 +228,8 @@ impl RepeatFilter {
 
     /// Removes and returns the suppressed lines, oldest first. They may then be logged again.
     fn take_suppressed(&self) -> Vec<(LineKey, RecentLine)> {
-        let mut taken = self.recent().extract_if(|_, line| line.suppressed > 0).collect::<Vec<_>>();
+        let mut taken =
+            self.recent.lock().extract_if(|_, line| line.suppressed > 0).collect::<Vec<_>>();
         taken.sort_by_key(|(_, line)| line.seen_at);
         taken
     }
@@ -312,6 +310,6 @@ mod tests {
                 now
             ));
         }
-        assert_eq!(repeats.recent().len(), LINES_MAX);
+        assert_eq!(repeats.recent.lock().len(), LINES_MAX);
     }
 }

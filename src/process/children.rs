@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::RawPid;
 
 /// Starts a child while no other thread does. macOS cannot create a pipe as close-on-exec, so a
 /// child that another thread forks at that moment would inherit the pipe, and keep it open.
 pub fn spawn(command: &mut Command) -> io::Result<Child> {
     static SPAWNING: Mutex<()> = Mutex::new(());
-    let _turn = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = SPAWNING.lock();
     command.spawn()
 }
 

@@ -8,10 +8,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 
 /// Maximum bytes of queued output.
@@ -72,22 +72,17 @@ impl LogQueue {
     pub fn flush(&self, timeout: Duration) {
         // Without a thread, nobody would ever write the lines.
         let is_writing = |state: &mut State| state.has_thread && state.bytes > 0;
-        let _guard = self.changed.wait_timeout_while(self.lock(), timeout, is_writing);
+        self.changed.wait_while_for(&mut self.state.lock(), is_writing, timeout);
     }
 
     /// Returns the number of lines that were dropped since the process began.
     pub fn dropped(&self) -> u64 {
-        self.lock().dropped
-    }
-
-    /// Locks the state. Poisoning is ignored, because the report of a panic goes through the queue.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().dropped
     }
 
     /// Queues a line, or drops it if the queue would then exceed `bytes_max`.
     fn push(&'static self, line: Vec<u8>, bytes_max: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.bytes + line.len() > bytes_max {
             state.dropped += 1;
             return;
@@ -108,29 +103,28 @@ impl LogQueue {
     /// Writes the queued lines in order, forever. This is the body of the dedicated thread.
     fn write_lines(&self) {
         loop {
-            let Some(line) = self.wait_for_line() else { continue };
+            let mut state = self.state.lock();
+            let Some(line) = state.lines.pop_front() else {
+                self.changed.wait(&mut state);
+                continue;
+            };
 
             // The write may block for any length of time, so the lock is not held here.
+            drop(state);
             match (self.write)(&line) {
                 Ok(()) => self.report_dropped(),
-                Err(_) => self.lock().dropped += 1,
+                Err(_) => self.state.lock().dropped += 1,
             }
 
             // The line has counted as queued until now, so that `flush` waits for its write.
-            self.lock().bytes -= line.len();
+            self.state.lock().bytes -= line.len();
             self.changed.notify_all();
         }
     }
 
-    /// Waits for a line, and removes it from the queue. A poisoned lock can end the wait early.
-    fn wait_for_line(&self) -> Option<Vec<u8>> {
-        let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
-        waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front()
-    }
-
     /// Logs how many lines were dropped, once there is room for that line.
     fn report_dropped(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let count = state.dropped - state.reported;
         if count == 0 || state.bytes >= QUEUED_BYTES_MAX / 2 {
             return;

@@ -13,9 +13,10 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use quorate_api::{InboxMessage, Mode, Recipient, Reply};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -97,7 +98,8 @@ impl InboxReader {
     /// is already queued. Other messages take no room, leave no gap, and their senders do not count
     /// this inbox.
     pub fn only(self, filter: impl Fn(&Recipient) -> bool + Send + 'static) -> Self {
-        *self.queue.lock() = QueueState { filter: Some(Box::new(filter)), ..QueueState::default() };
+        *self.queue.state.lock() =
+            QueueState { filter: Some(Box::new(filter)), ..QueueState::default() };
         self
     }
 
@@ -107,7 +109,7 @@ impl InboxReader {
         let queue = Arc::downgrade(&self.queue);
         Arc::new(move || {
             let Some(queue) = queue.upgrade() else { return 0 };
-            let state = queue.lock();
+            let state = queue.state.lock();
             state.bytes + state.deliveries.len() * MESSAGE_OVERHEAD_BYTES
         })
     }
@@ -130,7 +132,7 @@ impl InboxQueue {
     /// Adds a message. Returns false if the reader may not see it, or if the queue is full, in
     /// which case the reader gets a gap.
     pub fn put(&self, message: &Arc<InboxMessage>) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {
             return false;
         }
@@ -159,7 +161,7 @@ impl InboxQueue {
     }
 
     fn take(&self) -> Option<Delivery> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let delivery = state.deliveries.pop_front()?;
         if let Delivery::Message(message) = &delivery {
             state.bytes -= message.text.len();
@@ -170,10 +172,6 @@ impl InboxQueue {
             state.bytes
         );
         Some(delivery)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

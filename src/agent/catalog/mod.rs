@@ -34,9 +34,10 @@ mod staleness;
 mod state;
 mod tags;
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use quorate_api::{Group, Member, Meta, Name};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -125,7 +126,7 @@ impl Catalog {
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, CatalogState> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     /// Returns a receiver that is woken after each change of a service.
@@ -210,7 +211,7 @@ impl Catalog {
 
     /// Changes the copy, and wakes the readers that wait for a service.
     fn change<T>(&self, change: impl FnOnce(&mut CatalogState) -> T) -> T {
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         let result = change(&mut state);
         let index = state.index();
         drop(state);

@@ -6,9 +6,10 @@
 //! that response, unless they have already seen a newer version of the agent's copy.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use hyper::Response;
+use parking_lot::Mutex;
 
 use super::body::ResponseBody;
 use super::response::{ApiError, HttpResponse};
@@ -79,7 +80,7 @@ impl Coalescer {
 
     /// Returns the slot of a query, and creates it if no equal query is in progress.
     fn slot_of(&self, key: String) -> Arc<Slot> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         if let Some(slot) = slots.get(&key).and_then(Weak::upgrade) {
             return slot;
         }

@@ -9,9 +9,10 @@
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::ChangedBody;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -72,18 +73,14 @@ impl LastReads {
         Self { reads, path, saved: Mutex::new(saved), changed: Notify::new() }
     }
 
-    fn reads(&self) -> MutexGuard<'_, HashMap<u64, LastRead>> {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get(&self, read_id: u64) -> Option<LastRead> {
-        self.reads().get(&read_id).cloned()
+        self.reads.lock().get(&read_id).cloned()
     }
 
     /// Remembers the result of a read, and returns its index. An unchanged result keeps its
     /// previous index. A changed result gets a greater index, which is at least `result.index`.
     pub(super) fn remember(&self, read_id: u64, mut result: LastRead) -> u64 {
-        let mut reads = self.reads();
+        let mut reads = self.reads.lock();
         if reads.len() >= READS_MAX {
             reads.clear();
         }
@@ -115,12 +112,12 @@ impl LastReads {
     /// Writes the file, unless it is up to date. Blocks the thread.
     pub fn save(&self) {
         let Some(path) = &self.path else { return };
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
 
         let row = |(id, read): (&u64, &LastRead)| {
             (!read.has_own_index).then_some((*id, read.digest, read.index))
         };
-        let mut reads = Vec::from_iter(self.reads().iter().filter_map(row));
+        let mut reads = Vec::from_iter(self.reads.lock().iter().filter_map(row));
         reads.sort_unstable();
         if reads == *saved {
             return;

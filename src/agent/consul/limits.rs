@@ -13,9 +13,10 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_client::AccessToken;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -173,7 +174,7 @@ impl FairQueue {
 
     /// Returns the share of a user, and creates it if none of the user's requests is using one.
     fn share_of(&self, user: impl Hash) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         let user = shares.hasher().hash_one(user);
         if let Some(share) = shares.get(&user).and_then(Weak::upgrade) {
             return share;

@@ -4,9 +4,9 @@
 //! Consul reads it at the leader. For example, a RabbitMQ broker that finds no other broker forms a
 //! cluster of its own.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The time after which a current copy has the changes before a lock. Its revision alone may not
@@ -19,14 +19,14 @@ pub(super) struct RecentLock(Mutex<Option<(u64, Instant)>>);
 
 impl RecentLock {
     pub fn record(&self, revision: u64) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         // The responses for two locks may arrive in the wrong order.
         *last = Some((revision.max(recent_revision(*last)), Instant::now()));
     }
 
     /// Returns whether a copy at this revision may lack changes that preceded the lock.
     pub fn is_after(&self, revision: u64) -> bool {
-        recent_revision(*self.0.lock().unwrap_or_else(PoisonError::into_inner)) > revision
+        recent_revision(*self.0.lock()) > revision
     }
 }
 

@@ -9,7 +9,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::tcp::ReadHalf;
 use tokio::net::{TcpListener, TcpStream};
@@ -105,7 +106,7 @@ async fn serve_requests(mut stream: TcpStream, admission: &Arc<Admission>, route
     let input = &SharedInput(Mutex::new(input));
 
     let service = service_fn(|mut request: Request<Incoming>| {
-        input.lock().line.has_ended = true;
+        input.0.lock().line.has_ended = true;
         request.extensions_mut().insert(admission.clone());
         async move {
             // A router is always ready, so it needs no `poll_ready`.
@@ -118,7 +119,7 @@ async fn serve_requests(mut stream: TcpStream, admission: &Arc<Admission>, route
                     responding.await
                 }
             };
-            input.lock().line = RequestLine::default();
+            input.0.lock().line = RequestLine::default();
             response
         }
     });
@@ -138,16 +139,14 @@ struct Input<'a> {
 }
 
 impl<'a> SharedInput<'a> {
-    fn lock(&self) -> MutexGuard<'_, Input<'a>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until the client has closed its side, and hyper has read everything before that. hyper
     /// reads in the same task, so this is polled again afterwards.
     async fn wait_for_end(&self) {
-        poll_fn(|cx| match ready!(self.lock().socket.poll_peek(cx, &mut ReadBuf::new(&mut [0]))) {
-            Ok(0) | Err(_) => Poll::Ready(()),
-            Ok(_) => Poll::Pending,
+        poll_fn(|cx| {
+            match ready!(self.0.lock().socket.poll_peek(cx, &mut ReadBuf::new(&mut [0]))) {
+                Ok(0) | Err(_) => Poll::Ready(()),
+                Ok(_) => Poll::Pending,
+            }
         })
         .await;
     }
@@ -159,7 +158,7 @@ impl AsyncRead for &SharedInput<'_> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Input { socket, line, filtered } = &mut *self.lock();
+        let Input { socket, line, filtered } = &mut *self.0.lock();
         while filtered.is_empty() {
             if line.has_ended {
                 return Pin::new(socket).poll_read(cx, buffer);

@@ -10,10 +10,11 @@
 //!    begins again.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::system_resolver::resolve;
@@ -88,7 +89,7 @@ struct LookupQueue {
 
 impl LookupQueue {
     fn pop(&self) -> Option<String> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).pop()
+        self.hosts.lock().pop()
     }
 }
 
@@ -104,10 +105,6 @@ impl HostCache {
 
     pub fn reader(self: &Arc<Self>) -> HostReader<'_> {
         HostReader { cache: self, reads: 0, due: Vec::new(), awaited: Vec::new() }
-    }
-
-    fn hosts(&self) -> MutexGuard<'_, HashMap<String, CachedHost>> {
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves hosts until the queue is empty.
@@ -153,7 +150,7 @@ impl HostCache {
             );
         }
 
-        let mut hosts = self.hosts();
+        let mut hosts = self.hosts.lock();
         let cached = hosts.entry(host).or_default();
         debug_assert!(cached.pending.is_some(), "a host has lost its lookup in progress");
         if let Ok(mut addresses) = result {
@@ -187,7 +184,7 @@ impl HostReader<'_> {
             return Vec::new();
         }
 
-        let hosts = self.cache.hosts();
+        let hosts = self.cache.hosts.lock();
         let unknown = CachedHost::default();
         let cached = hosts.get(host).unwrap_or(&unknown);
         if cached.pending.is_none() && cached.is_older_than(REFRESH_AGE) {
@@ -204,7 +201,7 @@ impl HostReader<'_> {
         if self.due.is_empty() && self.awaited.is_empty() {
             return None;
         }
-        let mut hosts = self.cache.hosts();
+        let mut hosts = self.cache.hosts.lock();
 
         // Stale results are evicted only when their room is needed.
         let new_hosts = self.due.iter().filter(|host| !hosts.contains_key(*host)).count();

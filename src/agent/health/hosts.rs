@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use quorate_resolver::{Host, NameService, SystemNameService};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -62,7 +63,7 @@ pub(crate) async fn with_addresses<T, F: Future<Output = Result<T, String>>>(
 }
 
 fn find_or_add(name: &str) -> Host {
-    let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut hosts = HOSTS.lock();
     if let Some(known) = hosts.get_mut(name) {
         known.last_used = Instant::now();
         return known.host.clone();

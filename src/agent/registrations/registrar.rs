@@ -9,10 +9,11 @@
 //! version.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::Mode;
 use quorate_client::{AccessToken, Client};
 use tokio::sync::watch;
@@ -112,7 +113,7 @@ impl Registrar {
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&RegistrationTable) -> T) -> T {
-        read(&self.lock())
+        read(&self.table.lock())
     }
 
     /// Returns the number of changes since the agent started.
@@ -155,7 +156,7 @@ impl Registrar {
         let wanted = self.wanted.borrow().clone();
         let differing = wanted.keys().filter(|key| self.differs(key, &wanted)).count();
 
-        let table = self.lock();
+        let table = self.table.lock();
         let suspended = table.authorised().filter(|row| !row.is_active()).count();
         let checks = table.authorised().flat_map(|row| &row.checks);
         let critical = checks.filter(|check| check.status == HealthStatus::Critical).count();
@@ -171,7 +172,7 @@ impl Registrar {
     async fn wait_listed(&self, touched: &BTreeSet<MemberKey>) {
         let mut changes = self.catalog.service_changes();
         while self.catalog.read().is_current() {
-            let wanted = self.lock().wanted(|key| touched.contains(key));
+            let wanted = self.table.lock().wanted(|key| touched.contains(key));
             if !touched.iter().any(|key| self.differs(key, &wanted)) {
                 return;
             }
@@ -197,7 +198,7 @@ impl Registrar {
         &self,
         change: impl FnOnce(&mut RegistrationTable) -> T,
     ) -> (T, Option<BTreeSet<MemberKey>>) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let result = change(&mut table);
 
         let touched = table.take_touched();
@@ -210,10 +211,6 @@ impl Registrar {
             }
         }
         (result, touched)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RegistrationTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -244,7 +241,7 @@ impl Registrar {
 
             if !self.is_saved(version) || leases != saved_leases || self.has_healthy_checks() {
                 saved_leases.clone_from(&leases);
-                let rows = self.lock().rows().to_vec();
+                let rows = self.table.lock().rows().to_vec();
                 let saving = spawn_blocking(move || (file.save(rows, leases), file));
                 let (result, returned_file) = saving.await.expect("saving never panics");
                 file = returned_file;
@@ -271,7 +268,7 @@ impl Registrar {
     /// Returns whether any check is not critical. The time of its last result has to be saved
     /// periodically, because a restarted agent trusts only a recent status.
     fn has_healthy_checks(&self) -> bool {
-        let table = self.lock();
+        let table = self.table.lock();
         let mut checks = table.rows().iter().flat_map(|row| &row.checks);
         checks.any(|check| check.status != HealthStatus::Critical)
     }
@@ -290,8 +287,12 @@ impl Registrar {
     async fn authorise(&self) {
         loop {
             self.wait_until(|table| table.provisional().next().is_some()).await;
-            let tokens =
-                self.lock().provisional().map(|row| row.token.clone()).collect::<HashSet<_>>();
+            let tokens = self
+                .table
+                .lock()
+                .provisional()
+                .map(|row| row.token.clone())
+                .collect::<HashSet<_>>();
             for token in tokens {
                 let verdict = Requester::verify(&self.client, &self.config, &token, &[]).await;
                 self.update(|table| table.authorise(&token, &verdict));
@@ -352,7 +353,7 @@ impl Registrar {
         loop {
             // Keep the task of each unchanged check, and start one for each new or changed check.
             let mut outdated = std::mem::take(&mut running);
-            for check in self.lock().active().flat_map(|row| &row.checks) {
+            for check in self.table.lock().active().flat_map(|row| &row.checks) {
                 if let Some(probe) = outdated.get(check.id())
                     && Arc::ptr_eq(&probe.definition, &check.definition)
                 {
@@ -399,7 +400,7 @@ impl Registrar {
         let mut running = HashSet::new();
         loop {
             self.subscribe_to_services();
-            let wanted = Arc::new(self.lock().wanted(|_| true));
+            let wanted = Arc::new(self.table.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
 
             // A saved lease needs a publisher even without a wanted member, because it may still
@@ -440,7 +441,7 @@ impl Registrar {
 
     /// Makes an on-demand catalog copy the groups of this machine's services (protocol G8).
     fn subscribe_to_services(&self) {
-        let table = self.lock();
+        let table = self.table.lock();
         for (group, _) in table.authorised().filter_map(LocalRegistration::key) {
             self.catalog.subscribe_to_own(&group);
         }

@@ -9,10 +9,11 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +88,7 @@ impl Supervised {
 
     /// Returns the process id while the child runs.
     pub fn pid(&self) -> Option<u32> {
-        self.shared.lock().pid.map(|pid| pid.as_raw_nonzero().get().cast_unsigned())
+        self.shared.state.lock().pid.map(|pid| pid.as_raw_nonzero().get().cast_unsigned())
     }
 
     /// Returns whether the child has exited and will never be started again.
@@ -96,7 +97,7 @@ impl Supervised {
     }
 
     pub fn state(&self) -> ProcessState {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         match (state.pid, state.paused) {
             (None, _) => ProcessState::Down,
             (Some(_), true) => ProcessState::Paused,
@@ -106,27 +107,27 @@ impl Supervised {
 
     /// Kills the child. It stays down until [`restart`](Self::restart).
     pub fn kill(&self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.keep_down = true;
         state.signal(Signal::KILL);
     }
 
     /// Pauses the child, if it is running.
     pub fn pause(&self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.paused = state.signal(Signal::STOP);
     }
 
     /// Continues a paused child.
     pub fn resume(&self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.signal(Signal::CONT);
         state.paused = false;
     }
 
     /// Restarts the child. A running child is asked to exit first.
     pub fn restart(&self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.keep_down = false;
         state.restarting = state.request_exit();
         self.shared.changed.notify_all();
@@ -137,7 +138,7 @@ impl Supervised {
     pub fn stop_all<'a>(children: impl Iterator<Item = &'a Supervised>, timeout: Duration) {
         let children = children.collect::<Vec<_>>();
         for child in &children {
-            let mut state = child.shared.lock();
+            let mut state = child.shared.state.lock();
             state.stopping = true;
             state.request_exit();
             child.shared.changed.notify_all();
@@ -164,7 +165,7 @@ fn supervise(program: &impl Program, shared: &Shared) {
         if shared.wait_for_requested_restart() {
             continue;
         }
-        if shared.lock().stopping {
+        if shared.state.lock().stopping {
             return;
         }
 
@@ -187,7 +188,8 @@ fn run_once(program: &impl Program, shared: &Shared) -> std::io::Result<Option<E
 
     // Hold the lock while spawning, so that `stop_all` either prevents the start or sees the child.
     // The user may have killed the child during the delay before this restart.
-    let mut state = shared.wait_while_kept_down(shared.lock());
+    let mut state = shared.state.lock();
+    shared.wait_while_kept_down(&mut state);
     if state.stopping {
         return Ok(None);
     }
@@ -210,27 +212,22 @@ fn run_once(program: &impl Program, shared: &Shared) -> std::io::Result<Option<E
     // Once the child is reaped, its process id may be reused. So wait for the exit without reaping
     // (NOWAIT), forget the id, and only then reap.
     let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-    shared.lock().pid = None;
+    shared.state.lock().pid = None;
     child.wait().map(Some)
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Blocks from a kill until the next restart, or until the supervision ends.
-    fn wait_while_kept_down<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        let is_kept_down = |state: &mut State| state.keep_down && !state.stopping;
-        self.changed.wait_while(state, is_kept_down).unwrap_or_else(PoisonError::into_inner)
+    fn wait_while_kept_down(&self, state: &mut MutexGuard<'_, State>) {
+        self.changed.wait_while(state, |state| state.keep_down && !state.stopping);
     }
 
     /// Returns whether the user has requested a restart of the exited child. Blocks while the child
     /// must stay down.
     fn wait_for_requested_restart(&self) -> bool {
-        let state = self.lock();
+        let mut state = self.state.lock();
         let was_killed = state.keep_down;
-        let mut state = self.wait_while_kept_down(state);
+        self.wait_while_kept_down(&mut state);
         if state.stopping {
             return false;
         }

@@ -8,10 +8,11 @@
 use std::ffi::c_int;
 use std::io;
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use libc::pid_t;
+use parking_lot::Mutex;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tokio::sync::mpsc;
 
@@ -164,23 +165,15 @@ pub struct Children {
 }
 
 impl Children {
-    fn helpers(&self) -> MutexGuard<'_, Vec<pid_t>> {
-        self.helpers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn inherited(&self) -> MutexGuard<'_, Vec<pid_t>> {
-        self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the children that exist before the command starts.
     pub fn note_inherited(&self) {
-        let _no_reaping = self.helpers();
-        *self.inherited() = descendants::children();
+        let _no_reaping = self.helpers.lock();
+        *self.inherited.lock() = descendants::children();
     }
 
     /// Starts a helper. The lock is taken first, so that the helper is listed before it is reaped.
     pub fn spawn(&self, mut helper: Command) -> io::Result<pid_t> {
-        let mut helpers = self.helpers();
+        let mut helpers = self.helpers.lock();
         let pid = helper.spawn()?.id() as pid_t;
         helpers.push(pid);
         Ok(pid)
@@ -188,12 +181,12 @@ impl Children {
 
     /// Exempts a helper from [`Children::end_helpers`], because it has to clean up before it exits.
     pub fn detach(&self, pid: pid_t) {
-        self.helpers().retain(|helper| *helper != pid);
+        self.helpers.lock().retain(|helper| *helper != pid);
     }
 
     /// Kills the helpers, so that this process leaves no orphans.
     pub fn end_helpers(&self) {
-        for pid in self.helpers().drain(..) {
+        for pid in self.helpers.lock().drain(..) {
             signals::send(pid, libc::SIGKILL);
             let _ = waitpid(Pid::from_raw(pid), WaitOptions::empty());
         }
@@ -201,18 +194,18 @@ impl Children {
 
     /// Kills all descendants, except the inherited children and their descendants.
     pub fn kill_descendants(&self) {
-        let mut helpers = self.helpers();
-        descendants::kill_all(&mut self.inherited());
+        let mut helpers = self.helpers.lock();
+        descendants::kill_all(&mut self.inherited.lock());
         helpers.clear();
     }
 
     /// Reaps all children that have exited, without blocking.
     fn reap(&self) {
         loop {
-            let mut helpers = self.helpers();
+            let mut helpers = self.helpers.lock();
             let ChildEvent::Changed(pid, _) = descendants::next_event(0) else { return };
             helpers.retain(|helper| *helper != pid);
-            self.inherited().retain(|child| *child != pid);
+            self.inherited.lock().retain(|child| *child != pid);
         }
     }
 }

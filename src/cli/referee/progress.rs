@@ -6,10 +6,10 @@
 
 use std::convert::Infallible;
 use std::io::IsTerminal;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 use quorate_referee::RunPhase;
 
 const REDRAW_PERIOD: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ impl Progress {
 
     /// Records and shows that a system has entered a phase.
     pub(super) fn on_phase(&self, system: &str, phase: RunPhase) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match phase {
             RunPhase::Calm => state.run_began = Some(Instant::now()),
             RunPhase::Stopping => {
@@ -65,7 +65,7 @@ impl Progress {
     pub(super) async fn advance_forever(&self) -> Infallible {
         loop {
             tokio::time::sleep(REDRAW_PERIOD).await;
-            let state = self.state();
+            let state = self.state.lock();
             let completed_ms = state.completed_runs * self.run_length_ms;
             let current_ms = state.run_began.map_or(0, |began| began.elapsed().as_millis() as u64);
             self.bar.set_position(completed_ms + current_ms.min(self.run_length_ms));
@@ -75,9 +75,5 @@ impl Progress {
     /// Removes the bar from the terminal.
     pub(super) fn finish(&self) {
         self.bar.finish_and_clear();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,9 +10,10 @@
 //!
 //! This file creates the state, and has the methods that the loops and the application share.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_api::{Action, Condition, DeleteOutcome, Holder, LeaseId, Mode, Rejection, Token};
 use tokio::sync::{Notify, watch};
 
@@ -173,13 +174,13 @@ impl LeaseRenewer {
     }
 
     pub fn validity(&self) -> MutexGuard<'_, LeaseValidity> {
-        self.validity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.validity.lock()
     }
 
     /// Locks the bindings. Changes that the application must be notified of go through
     /// [`LeaseRenewer::change_bindings`].
     pub fn bindings(&self) -> MutexGuard<'_, Bindings> {
-        self.bindings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bindings.lock()
     }
 
     /// Changes the bindings, and notifies the application of the resulting losses and events.

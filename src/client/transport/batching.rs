@@ -12,17 +12,17 @@
 //! Each batch has a task of its own, so that a cancelled caller does not cancel the others.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use parking_lot::Mutex;
 use quorate_api::{Action, Code, FailureOutcome, Mode, Name, Query, batch, read};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::Response;
-use super::failover::lock;
 use super::options::{CallOptions, deadline_in};
 use super::request::{self, EPOCH, PreparedRequest};
 use crate::error::{Cause, CommandError};
@@ -281,7 +281,7 @@ impl NextBatch {
 
 impl Drop for CountedRequest {
     fn drop(&mut self) {
-        let mut queues = lock(&self.owner.queues);
+        let mut queues = self.owner.queues.lock();
         let queue = queues.get_mut(&self.key).expect("a queue exists while it has a request");
         queue.requests -= 1;
         // If the end of every request sent the next batch, the batches would stay small.
@@ -349,7 +349,7 @@ impl BatchQueues {
         deadline: Instant,
         options: &CallOptions,
     ) -> Option<QueuePlace> {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let queue = queues.entry(key.clone()).or_default();
         let counted = || CountedRequest { owner: self.clone(), key };
         if queue.requests < SINGLE_REQUESTS_MAX {
@@ -358,7 +358,7 @@ impl BatchQueues {
         }
 
         if matches!(batchable, Batchable::Lookup(..))
-            && lock(&self.lacks_lookup_until).is_some_and(|until| Instant::now() < until)
+            && self.lacks_lookup_until.lock().is_some_and(|until| Instant::now() < until)
         {
             return None;
         }
@@ -410,7 +410,7 @@ impl BatchQueues {
             Ok(attempts) => attempts.unwrap_or_default(),
             Err(_) => {
                 // If this batch has just been released, a later one is sent a little early.
-                if let Some(queue) = lock(&self.queues).get_mut(&counted.key) {
+                if let Some(queue) = self.queues.lock().get_mut(&counted.key) {
                     queue.release_next();
                 }
                 released.try_recv().unwrap_or_default()
@@ -458,7 +458,7 @@ impl BatchQueues {
                 // A server of release 0.6.0 lacks the route, and a proxy may not pass it on.
                 if matches!((route, response.status), (BatchRoute::Lookup { .. }, 403..=405)) {
                     let until = Instant::now() + MISSING_ROUTE_PAUSE;
-                    *lock(&self.lacks_lookup_until) = Some(until);
+                    *self.lacks_lookup_until.lock() = Some(until);
                 }
                 return vec![Ok(None); count];
             }

@@ -5,8 +5,9 @@
 //! against the server's limit.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -27,12 +28,12 @@ struct IdleConnections {
 impl ConnectionPool {
     /// Removes the most recently used connection. The server may have closed it meanwhile.
     pub fn take(&self) -> Option<Connection> {
-        self.lock().connections.pop_back()
+        self.0.lock().connections.pop_back()
     }
 
     /// Adds a connection, and starts the reaper if it is not running.
     pub fn put(self: &Arc<Self>, connection: Connection) {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         if idle.reaper.is_empty() {
             idle.reaper.spawn(reap(Arc::downgrade(self), connection.expiry()));
         }
@@ -41,16 +42,16 @@ impl ConnectionPool {
 
     /// Returns whether the most recently used connection has not expired yet.
     pub fn has_fresh(&self) -> bool {
-        self.lock().connections.back().is_some_and(Connection::is_fresh)
+        self.0.lock().connections.back().is_some_and(Connection::is_fresh)
     }
 
     pub fn clear(&self) {
-        self.lock().connections.clear();
+        self.0.lock().connections.clear();
     }
 
     /// Closes the expired connections, and returns when the next one expires.
     fn close_expired(&self) -> Option<Instant> {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         idle.connections.retain(Connection::is_fresh);
 
         // The reaper is about to end. Forget it under the lock, so that `put` starts a new one.
@@ -58,10 +59,6 @@ impl ConnectionPool {
             idle.reaper.detach_all();
         }
         idle.connections.front().map(Connection::expiry)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, IdleConnections> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,9 +6,10 @@
 //! in use.
 
 use std::path::{self, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, fs, io};
 
+use parking_lot::Mutex;
 use quorate_input::{HIDDEN, Text, may_be_secret};
 
 use crate::error::AccessError;
@@ -66,7 +67,7 @@ impl<T: Clone> Reloadable<T> {
 impl<T: Clone> FileValue<T> {
     /// Reads the files, and returns the last valid value.
     fn reload(&self) -> T {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         let contents = read_all(&self.sources);
         if contents == loaded.contents {
             return loaded.value.clone();

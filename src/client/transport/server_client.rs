@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::response::Parts;
 use hyper::{Method, Request};
+use parking_lot::Mutex;
 use quorate_api::header;
 use quorate_resolver::Host;
 use serde::Serialize;
@@ -398,7 +399,7 @@ impl ServerClient {
 impl ServerClient {
     /// Returns a client of one address of this server's name.
     pub(crate) fn at_address(&self, address: SocketAddr) -> Self {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.pools.lock();
 
         // A pool that only this map refers to belongs to an address that is no longer in use.
         pools.retain(|_, pool| Arc::strong_count(pool) > 1);

@@ -4,8 +4,9 @@
 //! *verifier* checks the server's certificate against the trusted CA certificates (the *roots*).
 //! The *identity* is the client's own certificate chain and private key, if it has them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_input::Pem;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -88,7 +89,7 @@ impl TlsSettings {
         let verifier = self.verifier.current();
         let identity = self.identity.as_ref().map(Reloadable::current);
 
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some(cached) = &*cached
             && cached.is_built_from(&verifier, identity.as_ref())
         {

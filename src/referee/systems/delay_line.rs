@@ -15,12 +15,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::lock;
+use parking_lot::Mutex;
 
 /// The name of the device in each namespace.
 pub const DEVICE: &str = "slow0";
@@ -59,7 +59,7 @@ impl DelayLine {
 
     /// Replaces all delays. Packets that are already queued keep their old delay.
     pub fn set(&self, delays: LinkDelays) {
-        *lock(&self.delays) = delays;
+        *self.delays.lock() = delays;
     }
 
     /// Queues each packet that the node at `source` sends, until its device fails.
@@ -77,7 +77,7 @@ impl DelayLine {
                 continue;
             }
 
-            let delay = lock(&self.delays).get(&(source, destination)).copied().unwrap_or_default();
+            let delay = self.delays.lock().get(&(source, destination)).copied().unwrap_or_default();
             let queue =
                 queues.entry(destination).or_insert_with(|| self.clone().start_link(destination));
             let _ =

@@ -16,10 +16,11 @@
 //! run with advice for its author ([`OutputLine::reject`]).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -28,7 +29,6 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::calls::CallError;
-use super::lock;
 use super::program::{OutputLine, Program, shorten};
 use crate::shared::history::FailureCause;
 
@@ -177,12 +177,12 @@ impl MessageClient {
         let key = RequestKey { client: self.name.clone(), msg_id };
         let (respond_to, response) = oneshot::channel();
         let request = SentRequest { body: body.clone(), respond_to };
-        lock(&self.requests.waiting).insert(key.clone(), request);
+        self.requests.waiting.lock().insert(key.clone(), request);
 
         let is_sent =
             Envelope::new(self.name.clone(), self.node.clone(), &body).send_to(&self.program);
         if !is_sent {
-            lock(&self.requests.waiting).remove(&key);
+            self.requests.waiting.lock().remove(&key);
             return Err(RequestError::NotSent);
         }
 
@@ -266,7 +266,7 @@ impl PendingRequests {
         program: &Arc<Program>,
         last_id: LastMessageId,
     ) -> MessageClient {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let name = format!("c{}", clients.len());
         clients.insert(name.clone(), last_id.clone());
         MessageClient { name, node, last_id, program: program.clone(), requests: self.clone() }
@@ -286,7 +286,7 @@ impl PendingRequests {
         };
 
         // As in Maelstrom, only the first response to a request counts.
-        let Some(request) = lock(&self.waiting).remove(&key) else { return };
+        let Some(request) = self.waiting.lock().remove(&key) else { return };
         let result = check_type(&request.body, body, &line);
 
         // A client that has timed out can no longer record a mismatch, so it is kept here.
@@ -295,14 +295,14 @@ impl PendingRequests {
         {
             let mismatch =
                 format!("{} responded with {kind} to {} of {dest}", shorten(src), request.body);
-            lock(&self.late_mismatches).push(mismatch);
+            self.late_mismatches.lock().push(mismatch);
         }
     }
 
     /// Returns the request that a response refers to, or `None` if there is no such client, or if
     /// its `msg_id` has not got that far.
     fn request_of(&self, client: &str, response: &Value) -> Option<RequestKey> {
-        let last_id = lock(&self.clients).get(client)?.load(Ordering::Relaxed);
+        let last_id = self.clients.lock().get(client)?.load(Ordering::Relaxed);
         let msg_id = response["in_reply_to"].as_u64()?;
         if !(1..=last_id).contains(&msg_id) {
             return None;
@@ -312,7 +312,7 @@ impl PendingRequests {
 
     /// Describes the late responses of a wrong type that have arrived since the last call.
     pub fn take_late_mismatches(&self) -> Vec<String> {
-        std::mem::take(&mut lock(&self.late_mismatches))
+        std::mem::take(&mut self.late_mismatches.lock())
     }
 }
 

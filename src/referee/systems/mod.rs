@@ -55,7 +55,6 @@ pub mod tools;
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::environment::TestEnvironment;
 pub use self::external::SystemFileError;
@@ -237,11 +236,6 @@ pub fn decides(name: &str) -> bool {
     }
 
     name == CP_AGENT || !other_names().any(|other| other == name)
-}
-
-/// Locks a mutex whose data is consistent even after a panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -19,16 +19,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::delay_line::{DEVICE, DEVICE_FILE, DelayLine, LinkDelays, create_device};
-use super::lock;
 use super::namespace::NetworkNamespace;
 use super::probe::{LinkFindings, ProbeSockets, probe};
 use super::tools::{missing_program, run_tool};
@@ -124,7 +124,7 @@ impl Network {
     /// Replaces the faults of all links. Packets are dropped at the receiver, so packets that are
     /// already in flight are dropped too.
     pub async fn set(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        *lock(&self.round_trip) = links.longest_round_trip();
+        *self.round_trip.lock() = links.longest_round_trip();
         let has_delay_line = self.set_delays(links)?;
 
         // Each node needs a program or two to run, so the nodes are configured concurrently.
@@ -153,7 +153,7 @@ impl Network {
             delays.insert(link, Duration::from_millis(delay_ms.into()));
         }
 
-        let mut delay_line = lock(&self.delay_line);
+        let mut delay_line = self.delay_line.lock();
         if delay_line.is_none() && !delays.is_empty() {
             *delay_line = Some(self.start_delay_line()?);
         }
@@ -191,7 +191,7 @@ impl Network {
     /// Probes the links of a node over TCP and UDP. UDP is needed to detect a link that works in
     /// only one direction. The sockets belong to the referee, so the nodes need not be running.
     pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT + *lock(&self.round_trip));
+        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT + *self.round_trip.lock());
 
         // The probe of a broken link takes until the deadline, so all probes run concurrently.
         let mut probes = JoinSet::new();

@@ -11,11 +11,11 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 
-use super::lock;
 use super::spawner::ChildSpawner;
 use super::syscalls::{SYNC_CALLS, Syscall, SyscallDecision, intercept};
 
@@ -43,7 +43,7 @@ impl SyncBlocker {
     pub fn new() -> anyhow::Result<(Self, ChildSpawner)> {
         let blocker = Self::default();
         let state = blocker.state.clone();
-        let spawner = intercept(&SYNC_CALLS, move |call| lock(&state).decide(call)).context(
+        let spawner = intercept(&SYNC_CALLS, move |call| state.lock().decide(call)).context(
             "cannot intercept the syncs of a node: this needs Linux 5.5 or later, with seccomp",
         )?;
         Ok((blocker, spawner))
@@ -51,17 +51,17 @@ impl SyncBlocker {
 
     /// Makes the blocker stop the next sync of a file that has grown.
     pub fn arm(&self) {
-        lock(&self.state).is_armed = true;
+        self.state.lock().is_armed = true;
     }
 
     /// Returns whether a sync is blocked. The node then has to be killed.
     pub fn is_blocking(&self) -> bool {
-        lock(&self.state).is_blocking
+        self.state.lock().is_blocking
     }
 
     /// Lets the next process of the node sync again.
     pub fn reset(&self) {
-        *lock(&self.state) = BlockerState::default();
+        *self.state.lock() = BlockerState::default();
     }
 }
 

@@ -8,16 +8,15 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{io, mem, thread};
 
 use anyhow::{Context, bail, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_process::descendants_of;
 use rustix::process::{Pid, RawPid, Signal, kill_process, test_kill_process};
 use tokio::time::Instant;
 
-use super::lock;
 use super::logs::last_lines;
 use super::spawner::ChildSpawner;
 
@@ -88,7 +87,7 @@ impl ServerProcess {
     }
 
     fn state(&self) -> MutexGuard<'_, ChildState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Starts the server. `prepare` can adjust the command, for example its arguments or namespace.

@@ -17,17 +17,17 @@ use std::fmt::Display;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::lock;
 use super::logs::last_lines;
 use super::process::{ProcessConfig, ServerProcess};
 use super::spawner::ChildSpawner;
@@ -127,14 +127,14 @@ impl Program {
         }
 
         let room = Arc::new(Semaphore::new(BYTES_MAX));
-        *lock(&self.started) = Some(StartedProgram { _group: group, _tasks: tasks, input, room });
+        *self.started.lock() = Some(StartedProgram { _group: group, _tasks: tasks, input, room });
         Ok(())
     }
 
     /// Queues a line for the program's input. Returns false if it will never be delivered, because
     /// the program is stopped or its queue is full.
     pub fn send(&self, line: String) -> bool {
-        let started = lock(&self.started);
+        let started = self.started.lock();
         let Some(started) = started.as_ref() else { return false };
         let Ok(room) = started.room.clone().try_acquire_many_owned(line.len() as u32) else {
             return false;
@@ -150,14 +150,14 @@ impl Program {
     /// Kills the program and all processes that it has started.
     pub fn kill(&self) -> anyhow::Result<()> {
         // When this is dropped at the end, it kills whatever is left of the process group.
-        let _started = lock(&self.started).take();
+        let _started = self.started.lock().take();
         self.process.kill()
     }
 
     /// Stops the program and all processes that it has started, in an orderly way.
     pub async fn terminate(&self) -> anyhow::Result<()> {
         // Dropping this kills the process group, so it is kept until the program has had its time.
-        let _started = lock(&self.started).take();
+        let _started = self.started.lock().take();
         self.process.terminate().await
     }
 

@@ -11,11 +11,12 @@
 //! - It shares the encoding of an event with the other readers that want all of its changes.
 //! - It measures the watch's *lag*, the age of the oldest event that has yet to be sent.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_api::{ChangeSet, Filter, Position, WatchEvent, WatchMessage, event};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -213,14 +214,14 @@ impl Reader {
     /// Records the events that the watcher is about to send, from which its lag is measured.
     fn set_unsent(&self, events: &[Arc<FeedEvent<ChangeSet>>]) {
         let since = events.first().map(|oldest| oldest.appended_at);
-        *self.unsent_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        *self.unsent_since.lock() = since;
     }
 
     /// Returns a function that measures the age of the oldest event or state that is being sent.
     pub fn lag(&self) -> WatchLag {
         let unsent_since = self.unsent_since.clone();
         Box::new(move || {
-            let since = *unsent_since.lock().unwrap_or_else(PoisonError::into_inner);
+            let since = *unsent_since.lock();
             since.map_or(Duration::ZERO, |since| since.elapsed())
         })
     }

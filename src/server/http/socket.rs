@@ -13,12 +13,13 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use hyper::rt::{Sleep, Timer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -87,7 +88,7 @@ impl Socket {
     /// Waits for the first byte, and returns whether it begins a TLS handshake.
     pub async fn speaks_tls(&self) -> io::Result<bool> {
         let mut first = [0];
-        poll_fn(|cx| self.stream().poll_peek(cx, &mut ReadBuf::new(&mut first))).await?;
+        poll_fn(|cx| self.stream.lock().poll_peek(cx, &mut ReadBuf::new(&mut first))).await?;
         Ok(first == [TLS_HANDSHAKE])
     }
 
@@ -97,7 +98,7 @@ impl Socket {
             // The buffer is inside the closure, so that it is on the stack and not in the future.
             let mut bytes = [MaybeUninit::uninit(); 16 * 1024];
             let mut buffer = ReadBuf::uninit(&mut bytes);
-            ready!(Pin::new(&mut *self.stream()).poll_read(cx, &mut buffer))?;
+            ready!(Pin::new(&mut *self.stream.lock()).poll_read(cx, &mut buffer))?;
             Poll::Ready(Ok(!buffer.filled().is_empty()))
         })
         .await
@@ -107,7 +108,7 @@ impl Socket {
     /// socket is closed with unread input, the client gets a reset instead of its response (RFC
     /// 9112, 9.6).
     pub async fn linger(&self) {
-        let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
+        let _ = poll_fn(|cx| Pin::new(&mut *self.stream.lock()).poll_shutdown(cx)).await;
 
         // A client that pauses, or whose connection fails, is not waited for.
         while let Ok(Ok(has_more)) = timeout(LINGER_TIMEOUT, self.discard_input()).await {
@@ -119,11 +120,7 @@ impl Socket {
 
     /// Closes the socket, and drops what the kernel has not sent yet.
     pub fn reset(self) {
-        self.stream.into_inner().unwrap_or_else(PoisonError::into_inner).reset();
-    }
-
-    fn stream(&self) -> MutexGuard<'_, Box<dyn ClientStream>> {
-        self.stream.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stream.into_inner().reset();
     }
 }
 
@@ -134,7 +131,7 @@ impl AsyncRead for &Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut *self.stream()).poll_read(cx, buffer))?;
+        ready!(Pin::new(&mut *self.stream.lock()).poll_read(cx, buffer))?;
         self.input_len.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
@@ -146,7 +143,7 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.record_write(Pin::new(&mut *self.stream()).poll_write(cx, bytes))
+        self.record_write(Pin::new(&mut *self.stream.lock()).poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -154,7 +151,7 @@ impl AsyncWrite for &Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.record_write(Pin::new(&mut *self.stream()).poll_write_vectored(cx, slices))
+        self.record_write(Pin::new(&mut *self.stream.lock()).poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -167,7 +164,7 @@ impl AsyncWrite for &Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream()).poll_shutdown(cx)
+        Pin::new(&mut *self.stream.lock()).poll_shutdown(cx)
     }
 }
 
@@ -199,7 +196,7 @@ impl Timer for IdleTimer {
     }
 
     fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn Sleep>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().reset(deadline.into());
+        self.0.lock().as_mut().reset(deadline.into());
         Box::pin(IdleSleep(self.0.clone()))
     }
 }
@@ -208,7 +205,7 @@ impl Future for IdleSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut().poll(cx)
+        self.0.lock().as_mut().poll(cx)
     }
 }
 

@@ -25,10 +25,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::ConnectionUsage;
 use quorate_process::connection_table::{ConnectionId, ConnectionTable, Turnover};
 use tokio::sync::Notify;
@@ -165,7 +166,7 @@ impl OpenConnections {
     }
 
     pub fn set_limits(&self, limits: ConnectionLimits) {
-        self.tables().limits = limits;
+        self.tables.lock().limits = limits;
         self.meter.connections_max.set(limits.admitted as i64);
         self.meter.connection_bytes_max.set((limits.bytes + UNAUTHENTICATED_BYTES) as i64);
     }
@@ -191,7 +192,7 @@ impl OpenConnections {
     /// Adds a new connection, or returns how long it takes until an older one can be evicted.
     fn try_accept(self: &Arc<Self>, from: Option<IpAddr>) -> Result<ConnectionTicket, Duration> {
         let now_ms = self.epoch.elapsed().as_millis() as u64;
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
 
         // A new connection is never rejected, because an honest client may share its address with
         // an attacker. It replaces an older one that has had its time to authenticate.
@@ -220,7 +221,7 @@ impl OpenConnections {
         address: Option<IpAddr>,
         max: usize,
     ) -> Option<StreamTicket> {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         if tables.should_reject_stream(tenant, address) {
             return None;
         }
@@ -251,7 +252,7 @@ impl OpenConnections {
 
     /// Returns whether connections have nearly used up their share of the memory.
     pub fn is_nearly_full(&self) -> bool {
-        self.tables().is_nearly_full()
+        self.tables.lock().is_nearly_full()
     }
 
     /// Returns whether a tenant may send a long body without evicting its own earlier requests.
@@ -260,7 +261,7 @@ impl OpenConnections {
     /// connections with grown buffers after their responses. That frees the memory of idle
     /// connections before any request is rejected here.
     pub fn has_room_to_grow(&self, tenant: &Tenant) -> bool {
-        let tables = self.tables();
+        let tables = self.tables.lock();
         if tables.admitted.weight() <= tables.limits.bytes / 16 * 15 {
             return true;
         }
@@ -277,13 +278,13 @@ impl OpenConnections {
 
     /// Remembers a client that got 429, for the log.
     pub fn note_rejection(&self, tenant: &Tenant) {
-        self.tables().last_rejected = Some(tenant.clone());
+        self.tables.lock().last_rejected = Some(tenant.clone());
     }
 
     /// Describes the largest tenant of each table for the log, and takes the last rejection to
     /// report it too.
     pub fn describe_largest(&self) -> String {
-        let mut tables = self.tables();
+        let mut tables = self.tables.lock();
         let mut clauses = Vec::new();
 
         for (table, kind) in [
@@ -307,7 +308,7 @@ impl OpenConnections {
     /// Returns the usage of each credential that holds anything, ordered by name. All clients
     /// without a credential share one row.
     pub fn usage(&self) -> Vec<ConnectionUsage> {
-        let tables = self.tables();
+        let tables = self.tables.lock();
         let mut by_credential = BTreeMap::<_, ConnectionUsage>::new();
 
         let connections = tables.admitted.holders().chain(tables.unauthenticated.holders());
@@ -359,10 +360,6 @@ impl OpenConnections {
         self.closing.fetch_add(1, Ordering::Relaxed);
         self.meter.connections_evicted.inc();
     }
-
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// A permit for one open connection. Its owner must drop it as soon as it is evicted, because other
@@ -391,13 +388,13 @@ impl ConnectionTicket {
     /// the connection turns out to be evicted.
     pub fn admit(&self, tenant: &Tenant) -> bool {
         // Most requests come from the same client as the previous one, and skip the shared lock.
-        let mut row = self.row();
+        let mut row = self.row.lock();
         if row.tenant.as_ref() == Some(tenant) {
             return true;
         }
 
         // Another thread may just have evicted this connection, and then nobody has to make room.
-        let mut tables = self.connections.tables();
+        let mut tables = self.connections.tables.lock();
         if !tables.table_of(&row).contains(row.id) {
             return false;
         }
@@ -433,22 +430,23 @@ impl ConnectionTicket {
     pub fn is_from_largest_address(&self, tenant: &Tenant) -> bool {
         let added_bytes = 0;
         self.connections
-            .tables()
+            .tables
+            .lock()
             .admitted
             .victim_within(tenant, self.address, added_bytes)
             .is_none()
     }
 
     pub fn is_admitted(&self) -> bool {
-        self.row().tenant.is_some()
+        self.row.lock().tenant.is_some()
     }
 
     /// Sets the bytes that the connection holds beyond those of an idle one. That may evict any
     /// connection, including this one. An address loses its stalled streams first, because a stream
     /// can resume, while a command would be left with an unknown outcome.
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
-        let mut row = self.row();
-        let mut tables = self.connections.tables();
+        let mut row = self.row.lock();
+        let mut tables = self.connections.tables.lock();
 
         // Count at most half of the limit. An event cannot be split, so the watcher of a huge event
         // would otherwise be evicted on every attempt to resume.
@@ -464,16 +462,12 @@ impl ConnectionTicket {
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
-
-    fn row(&self) -> MutexGuard<'_, TableRow> {
-        self.row.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for ConnectionTicket {
     fn drop(&mut self) {
-        let row = self.row();
-        let mut tables = self.connections.tables();
+        let row = self.row.lock();
+        let mut tables = self.connections.tables.lock();
 
         // An evicted connection has already left its table, and has counted as closing since then.
         let was_evicted = tables.table_of(&row).remove(row.id).is_none();
@@ -497,7 +491,7 @@ pub struct StreamTicket {
 
 impl Drop for StreamTicket {
     fn drop(&mut self) {
-        self.connections.tables().streams.remove(self.id);
+        self.connections.tables.lock().streams.remove(self.id);
     }
 }
 
@@ -607,7 +601,7 @@ mod tests {
         }
 
         let late = all.accept(None).await;
-        all.evict(&mut all.tables().unauthenticated, late.row().id);
+        all.evict(&mut all.tables.lock().unauthenticated, late.row.lock().id);
 
         assert!(!late.admit(&small));
         assert!(!full.iter().any(is_evicted));

@@ -11,8 +11,9 @@
 //! commands and the commands of other tenants use other windows.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -115,13 +116,13 @@ impl TenantWindows {
 
     /// Returns the number of windows in which a request has room, or waits for it.
     pub fn used_len(&self) -> usize {
-        let windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = self.0.lock();
         windows.values().filter(|window| window.strong_count() > 0).count()
     }
 
     /// Returns a tenant's window, and creates it if no request is using it.
     fn get_or_create(&self, kind: WindowKind, tenant: Tenant) -> Arc<Semaphore> {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.0.lock();
         let key = (kind, tenant);
         if let Some(window) = windows.get(&key).and_then(Weak::upgrade) {
             return window;

@@ -11,9 +11,10 @@
 //! authenticated.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_process::connection_table::{ConnectionId, ConnectionTable, Turnover, source_of};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -66,7 +67,7 @@ impl UnauthenticatedConnections {
         let permit = self.acquire_permit().await;
 
         let evicted = Arc::new(Notify::new());
-        let id = self.lock_table().insert(source_of(from), WEIGHT, self.now_ms(), evicted.clone());
+        let id = self.table.lock().insert(source_of(from), WEIGHT, self.now_ms(), evicted.clone());
         UnauthenticatedSlot { connections: self.clone(), id, evicted, _permit: permit }
     }
 
@@ -92,7 +93,7 @@ impl UnauthenticatedConnections {
             return Eviction::NotNeeded;
         }
 
-        let mut table = self.lock_table();
+        let mut table = self.table.lock();
         match table.turnover(self.now_ms()) {
             Some(Turnover::Evict(victim)) => {
                 if let Some(evicted) = table.remove(victim) {
@@ -111,14 +112,10 @@ impl UnauthenticatedConnections {
     fn now_ms(&self) -> u64 {
         self.created_at.elapsed().as_millis() as u64
     }
-
-    fn lock_table(&self) -> MutexGuard<'_, ConnectionTable<IpAddr, Arc<Notify>>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for UnauthenticatedSlot {
     fn drop(&mut self) {
-        self.connections.lock_table().remove(self.id);
+        self.connections.table.lock().remove(self.id);
     }
 }

@@ -4,8 +4,9 @@
 //! depend on the length of the queue.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The requests that wait at this node, by the ticket of their waiter. Clones share them.
@@ -25,28 +26,24 @@ impl WaitingRequests {
     /// Wakes the requests of waiters that have left their queues. Call this after publishing.
     pub fn wake(&self, tickets: &[u64]) {
         for ticket in tickets {
-            self.lock().remove(ticket);
+            self.0.lock().remove(ticket);
         }
     }
 
     /// Wakes all requests, because a snapshot may have changed any queue.
     pub fn wake_all(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 
     pub fn subscribe(&self, ticket: u64) -> Subscription<'_> {
-        let woken = self.lock().entry(ticket).or_default().subscribe();
+        let woken = self.0.lock().entry(ticket).or_default().subscribe();
         Subscription { requests: self, ticket, woken }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, watch::Sender<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        let mut requests = self.requests.lock();
+        let mut requests = self.requests.0.lock();
 
         // After a wake-up, the ticket may be listed again for other requests.
         let is_listed = self.woken.has_changed().is_ok();

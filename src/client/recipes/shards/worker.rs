@@ -1,7 +1,6 @@
 //! The state that a running worker shares with its claims.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
 use super::Shards;
@@ -36,6 +35,6 @@ impl<'a> PoolWorker<'a> {
     }
 
     pub fn history(&self) -> MutexGuard<'_, HandlerHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 }

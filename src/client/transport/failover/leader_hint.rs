@@ -4,14 +4,14 @@
 //! The hint is separate from the server that the client uses otherwise. A client that is not busy
 //! therefore stays with its own server, and so do all stale reads, keep-alives and watches.
 
-use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::servers::{SEARCH_PAUSE, ServerPosition, lock};
+use super::servers::{SEARCH_PAUSE, ServerPosition};
 
 /// The number of concurrent calls from which a client is busy.
 const BUSY_CALLS_MIN: usize = 8;
@@ -42,18 +42,18 @@ impl LeaderHint {
     }
 
     pub fn leader(&self) -> Option<ServerPosition> {
-        let (leader, until) = (*lock(&self.leader))?;
+        let (leader, until) = (*self.leader.lock())?;
         if Instant::now() < until { Some(leader) } else { None }
     }
 
     /// Records the result of a search.
     pub fn set_leader(&self, leader: Option<ServerPosition>) {
-        *lock(&self.leader) = leader.map(|leader| (leader, Instant::now() + HINT_LIFETIME));
+        *self.leader.lock() = leader.map(|leader| (leader, Instant::now() + HINT_LIFETIME));
     }
 
     /// Extends the hint if this server, which has responded to a busy client, is the leader.
     pub fn note_response(&self, server: ServerPosition) {
-        if let Some((leader, until)) = &mut *lock(&self.leader)
+        if let Some((leader, until)) = &mut *self.leader.lock()
             && *leader == server
         {
             *until = Instant::now() + HINT_LIFETIME;
@@ -62,7 +62,7 @@ impl LeaderHint {
 
     /// Returns whether a search for the leader is due, and if so, counts it as begun.
     pub fn may_search(&self) -> bool {
-        let mut last_search = lock(&self.last_search);
+        let mut last_search = self.last_search.lock();
         let is_due = last_search.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
         if is_due {
             *last_search = Some(Instant::now());

@@ -35,7 +35,6 @@ use tokio::time::{Instant, sleep};
 use self::failures::{Failure, Failures};
 pub(crate) use self::leader_hint::LeaderHint;
 use self::responsive::PROBE_DELAY;
-pub(super) use self::servers::lock;
 pub(crate) use self::servers::{SEARCH_PAUSE, ServerPosition, Servers};
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::backoff::Backoff;

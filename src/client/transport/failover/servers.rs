@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -166,7 +167,7 @@ impl Servers {
         let address = self.address(&addresses, at);
 
         // Forget the clients of the addresses that the host name no longer has.
-        let mut clients = lock(by_address);
+        let mut clients = by_address.lock();
         clients.retain(|known, _| addresses.contains(known));
         let client = clients.entry(address).or_insert_with(|| Arc::new(named.at_address(address)));
         Ok(client.clone())
@@ -223,35 +224,35 @@ impl Servers {
 /// The state that one request leaves for the others.
 impl Servers {
     pub fn last_good(&self) -> ServerPosition {
-        *lock(&self.last_good)
+        *self.last_good.lock()
     }
 
     pub(super) fn command_time(&self) -> Duration {
-        *lock(&self.command_time)
+        *self.command_time.lock()
     }
 
     pub fn note_command_time(&self, time: Duration) {
-        *lock(&self.command_time) = time;
+        *self.command_time.lock() = time;
     }
 
     /// Makes future requests start at `to`, unless the client has already left `from`. The
     /// condition prevents a late response from undoing a newer failover.
     pub fn move_on(&self, from: ServerPosition, to: ServerPosition, reason: MoveReason) {
-        let mut last_good = lock(&self.last_good);
+        let mut last_good = self.last_good.lock();
         if *last_good != from || from == to {
             return;
         }
         *last_good = to;
         drop(last_good);
 
-        lock(&self.without_majority).clear();
+        self.without_majority.lock().clear();
         let event = ClientEvent::Moved { from: self.describe(from), to: self.describe(to), reason };
         self.events.report(event);
     }
 
     /// Reports, once, that the client is staying with a server that cannot reach a majority.
     pub fn report_no_majority(&self, at: ServerPosition) {
-        let mut reported = lock(&self.without_majority);
+        let mut reported = self.without_majority.lock();
         if !reported.contains(&at) {
             reported.push(at);
             drop(reported);
@@ -262,13 +263,13 @@ impl Servers {
     /// Records that a server reaches a majority, so that the next loss of the majority is reported
     /// again.
     pub fn note_majority(&self, at: ServerPosition) {
-        lock(&self.without_majority).retain(|reported| *reported != at);
+        self.without_majority.lock().retain(|reported| *reported != at);
     }
 
     /// Returns whether a request may wait for a search for a sure server, and if so, counts that
     /// wait. At most one request waits in each [`SEARCH_PAUSE`], because other servers may hang.
     pub fn may_delay_request(&self) -> bool {
-        let mut last_delay = lock(&self.last_delay);
+        let mut last_delay = self.last_delay.lock();
         let is_due = last_delay.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
         if is_due {
             *last_delay = Some(Instant::now());
@@ -285,7 +286,7 @@ impl Servers {
         deadline: Instant,
     ) -> Result<OwnedSemaphorePermit, Cause> {
         let turns = {
-            let mut releases = lock(&self.releases);
+            let mut releases = self.releases.lock();
             releases.entry(at).or_insert_with(|| Arc::new(Semaphore::new(RELEASES_MAX))).clone()
         };
 
@@ -293,9 +294,4 @@ impl Servers {
         let turn = timeout_at(halfway, turns.acquire_owned()).await.map_err(|_| Cause::TimedOut)?;
         Ok(turn.expect("the semaphore is never closed"))
     }
-}
-
-/// Locks a mutex, even if another thread has panicked while it held the lock.
-pub(in crate::transport) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

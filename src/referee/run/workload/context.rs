@@ -9,9 +9,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -214,7 +214,7 @@ impl RunContext {
     /// Decides whether a fault drops the next response from this node.
     fn drops_response(&self, node: NodeId) -> bool {
         let percent = self.active_faults().responses_lost(node);
-        percent > 0 && lock(&self.drop_rng).random_ratio(percent.into(), 100)
+        percent > 0 && self.drop_rng.lock().random_ratio(percent.into(), 100)
     }
 
     /// Returns the number of dropped responses, and resets the counter.
@@ -233,7 +233,7 @@ impl RunContext {
     /// Records what has happened since the last tick that no client can notice: a stall, and wrong
     /// responses that arrived after their timeout.
     pub fn tick(&self) {
-        let mut last_tick = lock(&self.last_tick);
+        let mut last_tick = self.last_tick.lock();
         let now = self.now();
         let since = std::mem::replace(&mut *last_tick, now);
 
@@ -275,23 +275,23 @@ impl RunContext {
     }
 
     pub fn active_faults(&self) -> MutexGuard<'_, ActiveFaults> {
-        lock(&self.active_faults)
+        self.active_faults.lock()
     }
 
     pub fn generator(&self) -> MutexGuard<'_, Generator> {
-        lock(&self.generator)
+        self.generator.lock()
     }
 
     pub fn contest(&self) -> MutexGuard<'_, Contest> {
-        lock(&self.contest)
+        self.contest.lock()
     }
 
     pub fn throttle(&self) -> MutexGuard<'_, Throttle> {
-        lock(&self.throttle)
+        self.throttle.lock()
     }
 
     pub fn doubts(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        lock(&self.doubts)
+        self.doubts.lock()
     }
 }
 
@@ -300,9 +300,4 @@ impl RunContext {
 pub fn next_node(nodes: &[NodeId], current: NodeId) -> NodeId {
     let Some(&first) = nodes.first() else { return current };
     nodes.iter().copied().find(|node| *node > current).unwrap_or(first)
-}
-
-/// Locks a mutex. Poisoning is ignored, because a panic aborts the run anyway.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,9 +5,9 @@
 //! effect between its two events, which is what the checkers rely on. Everything else, such as a
 //! change in a fault's state, is a single event.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -141,7 +141,7 @@ impl Recorder {
 
     fn recorded(&self) -> MutexGuard<'_, RecordedEvents> {
         // A client task that panicked did so outside of this lock, so the events are complete.
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorded.lock()
     }
 }
 

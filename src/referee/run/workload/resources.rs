@@ -6,7 +6,8 @@
 //! hold the name, so this tests fencing from end to end.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::recorder::Recorder;
 use crate::shared::history::Operation;
@@ -31,7 +32,7 @@ impl Resources {
         // A token without an order cannot be used for fencing.
         let Some(order) = TokenOrder::of(token) else { return };
 
-        let mut greatest = self.greatest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut greatest = self.greatest.lock();
         let previous = greatest.get(name).cloned();
         let accepted = previous.as_ref().is_none_or(|previous| previous.order <= order);
         if accepted {

@@ -6,12 +6,12 @@
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::systems::damage::{FileDamage, damage_file};
 use crate::systems::disk::{FileSystem, NodeDisk};
 use crate::systems::environment::create_dir;
-use crate::systems::lock;
 
 /// The size of a disk. Some servers preallocate large logs, or reject writes while little space is
 /// free. The image is a sparse file, so only what is written takes space.
@@ -54,13 +54,13 @@ impl NodeStorage {
     pub fn damage(&self, seed: u64) -> io::Result<String> {
         let damage = tokio::task::block_in_place(|| damage_file(&self.data_dir, seed))?;
         let description = damage.description.clone();
-        *lock(&self.last_damage) = Some(damage);
+        *self.last_damage.lock() = Some(damage);
         Ok(description)
     }
 
     /// Restores the file that was damaged last, unless the server has changed the file since.
     pub fn undo_damage(&self) -> io::Result<()> {
-        let Some(damage) = lock(&self.last_damage).take() else { return Ok(()) };
+        let Some(damage) = self.last_damage.lock().take() else { return Ok(()) };
         tokio::task::block_in_place(|| damage.undo())
     }
 }

@@ -7,9 +7,10 @@
 //! the group of each number.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -22,7 +23,6 @@ use crate::shared::conventions::MESSAGE_PREFIX;
 use crate::shared::history::{JoinResult, Operation};
 use crate::shared::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
-use crate::systems::lock;
 
 /// The group for messages that a node returns although no client has sent them.
 const NEVER_SENT: &str = "never-sent";
@@ -82,7 +82,7 @@ impl BroadcastClient {
         };
 
         // Another client may read the number before this request has returned.
-        lock(&self.sent).insert(number, group.to_owned());
+        self.sent.lock().insert(number, group.to_owned());
         let request = json!({"type": "broadcast", "message": number});
         self.client.request::<IgnoredAny>(request, deadline).await?;
 
@@ -105,7 +105,7 @@ impl BroadcastClient {
     async fn read(&self, deadline: Instant) -> CallResult<Vec<Membership>> {
         let ReadOk { messages } = self.client.request(json!({"type": "read"}), deadline).await?;
 
-        let sent = lock(&self.sent);
+        let sent = self.sent.lock();
         let mut memberships = Vec::new();
         for number in messages.unwrap_or_default() {
             let group = sent.get(&number).map_or(NEVER_SENT, String::as_str).to_owned();

@@ -38,7 +38,6 @@ use self::network::node_name;
 use self::router::LineRouter;
 use self::trace::MessageTrace;
 use super::environment::{TestEnvironment, create_dir};
-use super::lock;
 use super::messages::SETUP_TIMEOUT;
 use super::program::{OutputLine, Program, first_breakdown};
 use super::spawner::ChildSpawner;
@@ -159,7 +158,7 @@ impl System for Maelstrom {
 
         // The messages are saved after a failure too, because they show why no leader was elected.
         // Dropping the cluster then flushes them, and kills the nodes.
-        lock(&cluster.router.network.trace).start_clock();
+        cluster.router.network.trace.lock().start_clock();
         started?;
         Ok(Box::new(cluster))
     }
@@ -291,7 +290,7 @@ impl Drop for MaelstromCluster {
         for program in self.router.nodes.values() {
             let _ = program.kill();
         }
-        let _ = lock(&self.router.network.trace).flush();
+        let _ = self.router.network.trace.lock().flush();
     }
 }
 
@@ -336,7 +335,7 @@ impl Running for MaelstromCluster {
             ]),
         }
 
-        match lock(&self.router.network.trace).flush() {
+        match self.router.network.trace.lock().flush() {
             Ok(saved) => facts.push(Fact::new("messages between nodes", saved)),
             Err(error) => facts.push(Fact::of(FactKind::Warning, error)),
         }
@@ -346,7 +345,7 @@ impl Running for MaelstromCluster {
     }
 
     async fn leader(&self) -> Option<NodeId> {
-        *lock(&self.router.serving_leader)
+        *self.router.serving_leader.lock()
     }
 
     fn cannot(&self, action: ActionName) -> Option<String> {
@@ -354,7 +353,7 @@ impl Running for MaelstromCluster {
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        lock(&self.router.network.links).clone_from(links);
+        self.router.network.links.lock().clone_from(links);
         Ok(())
     }
 

@@ -12,9 +12,10 @@
 //! - A message in flight does not survive the kill of its sender or its receiver.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -24,8 +25,8 @@ use super::traffic::LinkTraffic;
 use crate::shared::faults::actions::DirectedLink;
 use crate::shared::faults::active::BrokenLinks;
 use crate::systems::messages::Envelope;
+use crate::systems::partition;
 use crate::systems::program::Program;
-use crate::systems::{lock, partition};
 
 /// The memory for all messages in flight. Further messages are dropped.
 const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
@@ -100,15 +101,15 @@ impl PeerNetwork {
         let memory = self.memory.clone().try_acquire_many_owned(bytes as u32).ok();
         let message = MessageInFlight { link, sent: Instant::now(), envelope, memory };
 
-        lock(&self.traffic).sent.insert(link, message.sent);
+        self.traffic.lock().sent.insert(link, message.sent);
         if let Some(fate) = self.reason_to_drop(&message) {
             self.record(message, fate);
             return;
         }
-        lock(&self.traffic).passed.insert(link, message.sent);
+        self.traffic.lock().passed.insert(link, message.sent);
 
         // A node that starts quickly may send to a peer that has not received `init` yet.
-        if let Some(held_back) = &mut *lock(&self.held_back) {
+        if let Some(held_back) = &mut *self.held_back.lock() {
             held_back.push(message);
             return;
         }
@@ -131,7 +132,7 @@ impl PeerNetwork {
     }
 
     fn reason_to_drop(&self, message: &MessageInFlight) -> Option<MessageFate> {
-        let links = lock(&self.links);
+        let links = self.links.lock();
         if links.partition.contains(&message.link) {
             return Some(MessageFate::Partitioned);
         }
@@ -148,7 +149,7 @@ impl PeerNetwork {
 
     /// Returns the constant latency of a link, plus a random delay if a fault slows the link.
     fn draw_delay(&self, link: DirectedLink) -> Duration {
-        let links = lock(&self.links);
+        let links = self.links.lock();
         let mut delay = Duration::ZERO;
         if let Some(&latency_ms) = links.latency.get(&link) {
             delay += Duration::from_millis(latency_ms.into());
@@ -162,7 +163,7 @@ impl PeerNetwork {
     /// Queues a message for the standard input of its receiver, unless a kill has intervened.
     fn deliver(&self, mut message: MessageInFlight) {
         let (from, to) = message.link;
-        let kills = lock(&self.kills);
+        let kills = self.kills.lock();
         let is_lost_in_kill = kills.down.contains(&to)
             || kills.was_killed_since(from, message.sent)
             || kills.was_killed_since(to, message.sent);
@@ -182,13 +183,13 @@ impl PeerNetwork {
     fn record(&self, message: MessageInFlight, fate: MessageFate) {
         let (from, to) = message.link;
         let body = message.envelope.body;
-        lock(&self.trace).record(message.sent, fate, node_name(from), node_name(to), body);
+        self.trace.lock().record(message.sent, fate, node_name(from), node_name(to), body);
     }
 
     /// Opens the links between the nodes, and delivers the messages that were held back.
     pub fn open_links(&self) {
         // The lock is held throughout, so that no new message overtakes those that were held back.
-        let mut held_back = lock(&self.held_back);
+        let mut held_back = self.held_back.lock();
         for message in held_back.take().unwrap_or_default() {
             self.deliver(message);
         }
@@ -196,33 +197,33 @@ impl PeerNetwork {
 
     /// Disconnects a node that is about to be killed, until [`reconnect`](Self::reconnect).
     pub fn disconnect(&self, node: NodeId) {
-        let mut kills = lock(&self.kills);
+        let mut kills = self.kills.lock();
         kills.latest.insert(node, Instant::now());
         kills.down.insert(node);
     }
 
     pub fn reconnect(&self, node: NodeId) {
-        lock(&self.kills).down.remove(&node);
+        self.kills.lock().down.remove(&node);
     }
 
     /// Returns whether the whole cluster is still starting, or this node has yet to be restarted.
     pub fn is_starting(&self, node: NodeId) -> bool {
-        let is_first_start = lock(&self.held_back).is_some();
+        let is_first_start = self.held_back.lock().is_some();
         is_first_start || self.is_disconnected(node)
     }
 
     pub fn is_disconnected(&self, node: NodeId) -> bool {
-        lock(&self.kills).down.contains(&node)
+        self.kills.lock().down.contains(&node)
     }
 
     /// Returns the peers that no partition separates from a node, in either direction.
     pub fn reachable_peers(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let links = lock(&self.links);
+        let links = self.links.lock();
         partition::reachable_peers(node, self.nodes.keys().copied(), &links.partition)
     }
 
     pub fn guess_leader(&self) -> Option<NodeId> {
-        lock(&self.traffic).guess_leader(self.nodes.keys().copied())
+        self.traffic.lock().guess_leader(self.nodes.keys().copied())
     }
 }
 

@@ -11,9 +11,10 @@
 //! a partition never separates a client from its node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 use super::network::{PeerNetwork, node_name};
 use super::service::{KvService, SERVICE_NAME};
 use super::trace::MessageTrace;
-use crate::systems::lock;
 use crate::systems::messages::{
     Envelope, LastMessageId, MessageClient, PendingRequests, RequestError,
 };
@@ -57,7 +57,7 @@ impl LineRouter {
     /// follower forwards a request with the client's `src`. An invalid line aborts the run.
     pub fn route(&self, from: NodeId, line: OutputLine) {
         let Some(message) = Envelope::parse(&line) else { return };
-        lock(&self.last_printed).insert(from, Instant::now());
+        self.last_printed.lock().insert(from, Instant::now());
 
         if let Some(to) = self.node_named(&message.dest) {
             self.network.send((from, to), message);
@@ -87,7 +87,7 @@ impl LineRouter {
         }
 
         let request: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
-        let mut response = lock(&self.service).apply(&request);
+        let mut response = self.service.lock().apply(&request);
         response["in_reply_to"] = request["msg_id"].clone();
 
         let mut envelope = Envelope::new(SERVICE_NAME.to_owned(), node_name(node), &response);
@@ -109,7 +109,7 @@ impl LineRouter {
 
     /// Returns the time since a node's last message, or zero if it has never sent one.
     pub fn silence(&self, node: NodeId) -> Duration {
-        lock(&self.last_printed).get(&node).map_or(Duration::ZERO, Instant::elapsed)
+        self.last_printed.lock().get(&node).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     /// Returns a client for `init` and `topology`, which also reaches a disconnected node.
@@ -145,7 +145,7 @@ impl NodeClient {
         let response = self.client.request(body, deadline).await?;
 
         let leader = router.network.guess_leader();
-        *lock(&router.serving_leader) = leader;
+        *router.serving_leader.lock() = leader;
         Ok(response)
     }
 }

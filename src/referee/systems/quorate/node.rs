@@ -10,19 +10,20 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
 use quorate_api::{ClusterStatus, Mode, NodeId, PeerState};
 use quorate_client::{Call, CallOptions, Cause, ServerClient};
 
 use super::RESPONSE_TIMEOUT;
+use crate::systems::TestEnvironment;
 use crate::systems::clock::{self, NodeClock};
 use crate::systems::disk::NodeDisk;
 use crate::systems::power::SyncBlocker;
 use crate::systems::process::{ProcessConfig, ServerProcess};
 use crate::systems::spawner::ChildSpawner;
-use crate::systems::{TestEnvironment, lock};
 
 /// The addresses at which a node listens.
 #[derive(Clone, Copy)]
@@ -115,7 +116,7 @@ impl Node {
     }
 
     pub fn member_id(&self) -> NodeId {
-        *lock(&self.member)
+        *self.member.lock()
     }
 
     /// Returns the data directory of the current member.
@@ -144,7 +145,7 @@ impl Node {
             fs::remove_dir_all(&data_dir)
                 .with_context(|| format!("cannot remove {}", data_dir.display()))?;
         }
-        *lock(&self.member) = id;
+        *self.member.lock() = id;
         Ok(())
     }
 

@@ -6,11 +6,12 @@
 //! state, and a restart gives the same core to a new task.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use quorate_api::NodeId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::{oneshot, watch};
@@ -24,7 +25,6 @@ use crate::shared::faults::active::BrokenLinks;
 use crate::shared::history::{Conflict, FailureCause, Operation, View};
 use crate::shared::system::{Completion, Reach, Running, SystemClient};
 use crate::systems::calls::{Change, with_result};
-use crate::systems::lock;
 
 /// The longest time that a new partition waits for registrations to interrupt.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ impl<P: Protocol> Cluster<P> {
 
     async fn start_node(&self, id: NodeId) {
         let (sender, inbox) = unbounded_channel();
-        lock(&self.network).inboxes.insert(id, sender);
+        self.network.lock().inboxes.insert(id, sender);
 
         let Node { core, paused } = &self.nodes[&id];
         let task = run_node(core.clone(), inbox, paused.subscribe(), self.network.clone());
@@ -83,7 +83,7 @@ async fn run_node<P: Protocol>(
     mut paused: watch::Receiver<bool>,
     network: SharedNetwork<P>,
 ) {
-    let me = lock(&core).id();
+    let me = core.lock().id();
     let mut waiting_clients = BTreeMap::<CallId, oneshot::Sender<ClientResponse>>::new();
 
     // Time during which a node was paused does not count towards its timeouts.
@@ -117,16 +117,16 @@ async fn run_node<P: Protocol>(
         let out = match input {
             Input::Request { call, name, change, client } => {
                 waiting_clients.insert(call, client);
-                lock(&core).step(|core, out| core.request(call, &name, change, out))
+                core.lock().step(|core, out| core.request(call, &name, change, out))
             }
             Input::Message { from, call, message, .. } => {
-                lock(&core).step(|core, out| core.receive(from, call, message, out))
+                core.lock().step(|core, out| core.receive(from, call, message, out))
             }
-            Input::Tick => lock(&core).step(P::tick),
+            Input::Tick => core.lock().step(P::tick),
         };
 
         for outgoing in out.messages {
-            lock(&network).send_message(me, next_hop, outgoing);
+            network.lock().send_message(me, next_hop, outgoing);
         }
         for (call, response) in out.responses {
             if let Some(client) = waiting_clients.remove(&call) {
@@ -150,33 +150,33 @@ impl<P: Protocol> Running for Cluster<P> {
     async fn facts(&self) -> Vec<Fact> {
         let about = format!("{}; in memory, for teaching only", self.about);
         let mut facts = vec![Fact::of(FactKind::Model, about)];
-        facts.extend(lock(&self.network).interruptions());
+        facts.extend(self.network.lock().interruptions());
         facts
     }
 
     /// Sets the links, and waits until a new partition has interrupted enough registrations, or has
     /// timed out waiting for them. Messages still cross the partition until then.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        lock(&self.network).set_partition(&links.partition);
+        self.network.lock().set_partition(&links.partition);
 
         let deadline = Instant::now() + INTERRUPT_TIMEOUT;
-        while lock(&self.network).is_interrupting && Instant::now() < deadline {
+        while self.network.lock().is_interrupting && Instant::now() < deadline {
             sleep(POLL_PERIOD).await;
         }
-        lock(&self.network).is_interrupting = false;
+        self.network.lock().is_interrupting = false;
         Ok(())
     }
 
     async fn reached(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<Reach> {
-        Ok(Reach { fully: lock(&self.network).reachable_peers(node), ..Reach::default() })
+        Ok(Reach { fully: self.network.lock().reachable_peers(node), ..Reach::default() })
     }
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
-        lock(&self.network).inboxes.remove(&node);
+        self.network.lock().inboxes.remove(&node);
         if let Some(mut task) = self.tasks.lock().await.remove(&node) {
             task.shutdown().await;
         }
-        lock(&self.nodes[&node].core).crash();
+        self.nodes[&node].core.lock().crash();
         Ok(())
     }
 
@@ -196,12 +196,12 @@ impl<P: Protocol> Running for Cluster<P> {
     }
 
     async fn view(&self, node: NodeId, _deadline: Instant) -> anyhow::Result<View> {
-        if !lock(&self.network).inboxes.contains_key(&node) {
+        if !self.network.lock().inboxes.contains_key(&node) {
             bail!("the node was killed");
         }
 
         // The models have no fencing tokens, so the owner takes the place of the token.
-        let owners = lock(&self.nodes[&node].core).names();
+        let owners = self.nodes[&node].core.lock().names();
         let names =
             owners.into_iter().map(|(name, owner)| (name, (owner.clone(), owner))).collect();
         Ok(View { node, names, groups: BTreeMap::new(), leader: None })
@@ -233,7 +233,7 @@ impl<P: Protocol> SystemClient for NodeClient<P> {
             return Completion::Fail(FailureCause::Rejected.with("the model supports only names"));
         };
         let (sender, receiver) = oneshot::channel();
-        lock(&self.network).send_request(self.node, name, change, sender);
+        self.network.lock().send_request(self.node, name, change, sender);
 
         // Without a response, the change may or may not have been applied.
         let Ok(received) = timeout_at(deadline, receiver).await else {
@@ -276,11 +276,11 @@ mod tests {
 
         // The peers are down, so only a timeout can respond to this request.
         let (client, mut response) = oneshot::channel();
-        lock(&network).inboxes.insert(1, sender);
-        lock(&network).send_request(1, "job", Change::Whereis, client);
+        network.lock().inboxes.insert(1, sender);
+        network.lock().send_request(1, "job", Change::Whereis, client);
 
         // The task is polled once between the two steps of a kill.
-        lock(&network).inboxes.remove(&1);
+        network.lock().inboxes.remove(&1);
         let ended = run_node(core, inbox, paused, network).now_or_never();
 
         assert_eq!(response.try_recv(), Err(TryRecvError::Closed));

@@ -19,12 +19,13 @@
 //! 3. It is polled, and calls [`TurnTicket::finish`]. That charges the time to its flow, and passes
 //!    the turn on.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -137,7 +138,7 @@ impl CpuScheduler {
             // The new round has its whole budget, so waiters can get turns again.
             #[allow(clippy::disallowed_methods, reason = "in the simulation, no round ever ends")]
             let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.cpu_time = cpu_time.try_into().unwrap_or_default();
             self.spent_ns.store(0, Relaxed);
             state.queue.forget_idle();
@@ -150,14 +151,14 @@ impl CpuScheduler {
     #[cfg(test)]
     pub fn run_busy_round(&self) {
         self.spent_ns.store(0, Relaxed);
-        self.grant_turns(&mut self.state());
+        self.grant_turns(&mut self.state.lock());
         self.spend(Duration::from_secs(1));
     }
 
     /// Pretends that the process has used this much more CPU time.
     #[cfg(test)]
     pub fn use_cpu_time(&self, time: Duration) {
-        self.state().cpu_time += time;
+        self.state.lock().cpu_time += time;
     }
 
     /// Returns whether a connection has to queue for its turn.
@@ -180,7 +181,7 @@ impl CpuScheduler {
     }
 
     pub(super) fn has_waiters_of(&self, flow: &Flow) -> bool {
-        self.state().queue.waiters_of(flow).next().is_some()
+        self.state.lock().queue.waiters_of(flow).next().is_some()
     }
 
     /// Returns for how long a flow has had a backlog: the wait of the waiter at position
@@ -189,7 +190,7 @@ impl CpuScheduler {
     /// The wait counts only as far as the process has worked meanwhile. If other processes take the
     /// CPU away, even a few cheap requests wait long, and rejecting them would save nothing.
     pub(super) fn backlog_age(&self, flow: &Flow) -> Duration {
-        let state = self.state();
+        let state = self.state.lock();
         let Some(waiter) = state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1) else {
             return Duration::ZERO;
         };
@@ -206,7 +207,7 @@ impl CpuScheduler {
     ) -> TurnTicket {
         let since = Instant::now();
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let waiter = TurnWaiter { wakers, since, since_cpu_time: state.cpu_time };
         let seniority = Seniority { first_wait, sequence: state.next_sequence };
         state.next_sequence += 1;
@@ -230,10 +231,6 @@ impl CpuScheduler {
         // While anybody waits, a newcomer has to queue too, or else it would pass the queue.
         self.has_waiters.store(!state.queue.is_empty(), Relaxed);
     }
-
-    fn state(&self) -> MutexGuard<'_, SchedulerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// A place in the queue, which later becomes a turn. Dropping the ticket gives up the place, or
@@ -248,7 +245,7 @@ pub(super) struct TurnTicket {
 
 impl TurnTicket {
     pub fn is_granted(&self) -> bool {
-        !self.scheduler.state().queue.contains(&self.flow, self.seniority)
+        !self.scheduler.state.lock().queue.contains(&self.flow, self.seniority)
     }
 
     /// Ends the turn. The `Drop` below charges the time to the flow, and grants the next turn.
@@ -260,7 +257,7 @@ impl TurnTicket {
 
 impl Drop for TurnTicket {
     fn drop(&mut self) {
-        let mut state = self.scheduler.state();
+        let mut state = self.scheduler.state.lock();
 
         // A ticket leaves the queue only here, or when its turn is granted.
         let was_granted = state.queue.remove(&self.flow, self.seniority).is_none();

@@ -27,10 +27,11 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::queue::{Flow, WorkClass};
@@ -104,7 +105,7 @@ impl ConnectionTurns {
         connection: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<()> {
         let now = Instant::now();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let turn = state.take_granted_turn();
 
         // At a busy server, a connection without a turn has to queue. It keeps its place if it is
@@ -139,7 +140,7 @@ impl ConnectionTurns {
 
     /// Charges all further turns to the client of the latest request.
     pub fn attribute_to(&self, tenant: &Tenant) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.flow.class != WorkClass::Request || state.flow.tenant != *tenant {
             state.flow = Flow { class: WorkClass::Request, tenant: tenant.clone() };
             // The request must not run in a turn that another flow has waited for.
@@ -149,12 +150,12 @@ impl ConnectionTurns {
 
     /// Charges all further turns as those of a stream.
     pub fn begin_stream(&self) {
-        self.state().flow.class = WorkClass::Stream;
+        self.state.lock().flow.class = WorkClass::Stream;
     }
 
     /// Returns whether this connection's tenant has at least one ticket queued in this class.
     pub fn has_waiters(&self, class: WorkClass) -> bool {
-        self.scheduler.is_busy() && self.scheduler.has_waiters_of(&self.state().flow_in(class))
+        self.scheduler.is_busy() && self.scheduler.has_waiters_of(&self.state.lock().flow_in(class))
     }
 
     /// Returns whether this connection's tenant has more work of this class than it gets time for,
@@ -167,16 +168,13 @@ impl ConnectionTurns {
     /// for at least `age`. Fewer long waits prove nothing, because a pause of the process causes
     /// them too.
     pub fn is_congested_for(&self, class: WorkClass, age: Duration) -> bool {
-        self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
+        self.scheduler.is_busy()
+            && self.scheduler.backlog_age(&self.state.lock().flow_in(class)) >= age
     }
 
     /// Begins a job. Only one job of a connection may wait at a time.
     pub fn job(self: &Arc<Self>, class: WorkClass) -> CpuJob {
         CpuJob { turns: self.clone(), class, first_wait: None }
-    }
-
-    fn state(&self) -> MutexGuard<'_, TurnState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -233,7 +231,7 @@ struct TicketGuard<'a>(&'a ConnectionTurns);
 
 impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.cancel_own_ticket();
         state.cancel_job_ticket();
     }
@@ -258,7 +256,7 @@ impl CpuJob {
     /// Returns ready if the job may run its next step now, and queues the job otherwise.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let scheduler = &self.turns.scheduler;
-        let mut state = self.turns.state();
+        let mut state = self.turns.state.lock();
 
         // The job needs no turn at a server that is not busy, unless this poll has already lasted
         // too long. One poll can cover many pages, or many pipelined requests.
@@ -287,7 +285,7 @@ impl Drop for CpuJob {
     fn drop(&mut self) {
         // A job that has never waited has no ticket to give up.
         if self.first_wait.is_some() {
-            self.turns.state().cancel_job_ticket();
+            self.turns.state.lock().cancel_job_ticket();
         }
     }
 }
@@ -373,7 +371,7 @@ mod tests {
     }
 
     fn has_turn(job: &CpuJob) -> bool {
-        job.turns.state().job_ticket.as_ref().is_some_and(TurnTicket::is_granted)
+        job.turns.state.lock().job_ticket.as_ref().is_some_and(TurnTicket::is_granted)
     }
 
     /// Lets a job's connection use its turn for a millisecond.
