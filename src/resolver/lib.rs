@@ -14,11 +14,10 @@
 #![forbid(unsafe_code)]
 
 use std::fmt::Debug;
-use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use tokio::sync::watch;
@@ -306,6 +305,22 @@ fn look_up(name: &str) -> io::Result<Vec<SocketAddr>> {
         addresses.push(address);
     }
     Ok(addresses)
+}
+
+/// Returns the addresses of a host in `/etc/hosts`, whose lines read `IP NAME... # COMMENT`.
+pub fn find_in_hosts_file(host: &str) -> Vec<IpAddr> {
+    let mut found = Vec::new();
+    for line in fs::read_to_string("/etc/hosts").unwrap_or_default().lines() {
+        let without_comment = line.split('#').next().unwrap_or_default();
+        let mut words = without_comment.split_whitespace();
+        if let Some(first) = words.next()
+            && let Ok(ip) = first.parse()
+            && words.any(|name| name.eq_ignore_ascii_case(host))
+        {
+            found.push(ip);
+        }
+    }
+    found
 }
 
 fn split_port(name: &str) -> Option<(&str, u16)> {

@@ -5,13 +5,13 @@
 //! threads is limited. A check continues at its last known addresses while a lookup hangs.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use parking_lot::Mutex;
-use quorate_resolver::{Host, NameService, SystemNameService};
+use quorate_resolver::{Host, NameService, SystemNameService, find_in_hosts_file};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -108,8 +108,5 @@ impl NameService for LimitedNameService {
 
 /// Returns whether this machine resolves a name without a name server.
 fn is_local(name: &str) -> bool {
-    let text = fs::read_to_string("/etc/hosts").unwrap_or_default();
-    let without_comments = text.lines().filter_map(|line| line.split('#').next());
-    let mut names = without_comments.flat_map(str::split_whitespace).chain(["localhost"]);
-    names.any(|known| known.eq_ignore_ascii_case(name))
+    name.eq_ignore_ascii_case("localhost") || !find_in_hosts_file(name).is_empty()
 }

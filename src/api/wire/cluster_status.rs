@@ -381,7 +381,6 @@ pub struct MemoryStatus {
     /// The latest `ap` operations, for peers that lag. At the limit, the oldest are dropped.
     pub ap_log: MemoryShare,
     /// The conflict records. At the limit, the oldest are dropped.
-    #[serde(default)]
     pub ap_conflicts: MemoryShare,
 }
 
