@@ -20,6 +20,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::hosts::with_addresses;
+use super::tls_advice::with_advice;
 
 /// Maximum length of a response in bytes. A valid one has two.
 const RESPONSE_LEN_MAX: usize = 1024;
@@ -39,7 +40,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 /// Asks a server for the status of a service. Fails if there is no connection.
 pub(super) async fn check(target: &Target<'_>) -> Result<Verdict, String> {
     let connect = |addresses: Vec<SocketAddr>| async move {
-        connect_and_call(target, &addresses).await.map_err(|error| error.to_string())
+        connect_and_call(target, &addresses).await.map_err(|error| with_advice(&*error))
     };
     with_addresses(&target.host, target.port, connect).await
 }

@@ -28,6 +28,7 @@ use url::{Position, Url};
 use super::grpc;
 use super::hosts::with_addresses;
 use super::status::HealthStatus;
+use super::tls_advice::with_advice;
 
 const REDIRECTS_MAX: usize = 10;
 
@@ -155,7 +156,7 @@ impl HealthProbe {
             }
             Self::Grpc(probe) => {
                 let target = probe.prepare().map_err(|error| error.to_string())?;
-                let (is_serving, name) = grpc::check(&target).await.map_err(with_advice)?;
+                let (is_serving, name) = grpc::check(&target).await?;
                 let status =
                     if is_serving { HealthStatus::Passing } else { HealthStatus::Critical };
                 Ok(Reached { status, description: format!("responded with {name}") })
@@ -241,7 +242,7 @@ impl HttpProbe {
         let send = |addresses: Vec<SocketAddr>| async move {
             let client = client.at_addresses(&addresses);
             let time_left = deadline.saturating_duration_since(Instant::now());
-            client.head_of(request, time_left).await.map_err(with_advice)
+            client.head_of(request, time_left).await.map_err(|cause| with_advice(&cause))
         };
         with_addresses(host, port, send).await
     }
@@ -369,23 +370,6 @@ fn without_ipv4_brackets(address: &str) -> String {
         return format!("{host}{port}");
     }
     address.to_owned()
-}
-
-/// Adds advice to the errors of TLS, which arrive here as the text that rustls has given them.
-fn with_advice(cause: impl ToString) -> String {
-    let text = cause.to_string();
-    let advice = if text.contains("UnknownIssuer") {
-        "name the file of its CA in SSL_CERT_FILE, or set TLSSkipVerify in the check"
-    } else if text.contains("invalid peer certificate") {
-        "set TLSSkipVerify in the check, or give the server a current X.509 v3 certificate that a \
-         CA has issued for this host name"
-    } else if text.contains("fatal alert") || text.contains("peer is incompatible") {
-        "a check needs TLS 1.3, or 1.2 with ECDHE and an AEAD cipher. It supports neither the \
-         curve P-521 nor client certificates. Change the server's settings, or use a TCP check"
-    } else {
-        return text;
-    };
-    format!("{text}; {advice}")
 }
 
 #[cfg(test)]

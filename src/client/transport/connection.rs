@@ -242,10 +242,13 @@ pub(super) fn cause_of(error: &hyper::Error) -> Cause {
     let Some(source) = error.source() else {
         return Cause::Lost(IoError::other(error.to_string()));
     };
-    let kind = match source.downcast_ref::<io::Error>() {
-        Some(io_error) => io_error.kind(),
-        None => io::ErrorKind::Other,
-    };
+    let io_error = source.downcast_ref::<io::Error>();
+    let kind = io_error.map_or(io::ErrorKind::Other, io::Error::kind);
+
+    // In TLS 1.3, a server rejects a client after the handshake. Callers need that error's type.
+    if let Some(tls_error) = io_error.and_then(tls_error) {
+        return Cause::Lost(io::Error::new(kind, tls_error.clone()).into());
+    }
     Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())
 }
 
@@ -261,7 +264,7 @@ pub(super) async fn open_stream(to: &Endpoint) -> Result<Pin<Box<dyn ByteStream>
     let connector = TlsConnector::from(tls.settings.current());
     match connector.connect(tls.name.clone(), stream).await {
         Ok(secured) => Ok(Box::pin(secured)),
-        Err(error) if is_not_tls(&error) => {
+        Err(error) if matches!(tls_error(&error), Some(rustls::Error::InvalidMessage(_))) => {
             Err(unreachable(io::Error::other("the server does not speak TLS: use http://")))
         }
         Err(error) => Err(unreachable(error)),
@@ -298,10 +301,8 @@ async fn connect_to_any(
     }
 }
 
-/// Returns whether a TLS handshake has failed because the server sent something other than TLS.
-fn is_not_tls(error: &io::Error) -> bool {
-    let Some(inner) = error.get_ref() else { return false };
-    matches!(inner.downcast_ref(), Some(rustls::Error::InvalidMessage(_)))
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 fn unreachable(error: io::Error) -> Cause {
