@@ -1,4 +1,4 @@
-//! The overview table, which compares the systems at the top of the page and in the terminal.
+//! The overview table, which compares the systems below the page's timelines and in the terminal.
 //!
 //! Each row is a *harm* that an application can notice, such as blocked writes, and each column is
 //! a system. The table has one point of view: a client that knows all servers, and fails over. A

@@ -19,8 +19,9 @@ use super::group_rows::{self, GroupRows};
 use super::name_rows::{self, NameRows, TwoOwners};
 use super::opening::Opening;
 use super::overview::{self, OverviewRow};
+use super::prose::{self, Linearizability};
 use super::series::{self, DivergenceStep, HealMark, LatencyPoint, Leadership, Silence, ViewGap};
-use super::{CheckedRuns, figures, impact, name_choice, prose};
+use super::{CheckedRuns, figures, impact, name_choice};
 use crate::analysis::availability::{self, Second};
 use crate::analysis::faults::ms;
 use crate::analysis::member_lists::MemberDisagreement;
@@ -123,6 +124,7 @@ struct System<'a> {
     about: &'a str,
     decides: bool,
     verdict: Verdict,
+    linearizability: Option<Linearizability>,
     problems: &'a [Problem],
     /// The servers' views of the name in the first problem's counterexample, if there are any.
     counterexample_rows: Option<NameRows<'a>>,
@@ -230,6 +232,7 @@ fn system_data<'a>(
         about: run.fact(FactKind::About).unwrap_or(about(&found.system)),
         decides: found.decides,
         verdict: found.verdict,
+        linearizability: prose::linearizability(found),
         problems: &found.problems,
         counterexample_rows: counterexample_rows(timeline, found, &two_owners),
 

@@ -7,6 +7,8 @@
 use std::collections::HashSet;
 use std::mem::discriminant;
 
+use serde::Serialize;
+
 use super::behaviour::{self, join_clauses};
 use super::figures::{duration, longest_stall};
 use super::findings::Findings;
@@ -113,17 +115,31 @@ pub(super) fn guarantee_counts(found: &Findings) -> String {
     format!("{symbol} {}", parts.join(", "))
 }
 
-/// Says whether all reads and writes of the run were linearizable, if that is known.
-pub(super) fn linearizability(found: &Findings) -> Option<&'static str> {
+/// The verdict on all reads and writes of a run.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Linearizability {
+    Holds,
+    Violated,
+    /// The run was not linearizable, but only in ways that the system's claims allow.
+    NotClaimed,
+}
+
+/// Returns whether all reads and writes of the run were linearizable, if that is known.
+pub(super) fn linearizability(found: &Findings) -> Option<Linearizability> {
     let checks = found.guarantees.iter().filter(|guarantee| {
         // Editors and checkpointers read and write too, and have checks of their own.
         let is_of_applications =
             matches!(guarantee.id, GuaranteeId::WritesStayDone | GuaranteeId::GuardsHold);
         (guarantee.id.is_linearizability() || is_of_applications) && guarantee.tested
     });
+    let mut violated = checks.clone().filter(|guarantee| guarantee.verdict == Verdict::Violated);
+    let is_claimed = violated.any(|guarantee| found.claims(guarantee.id));
+
     match checks.map(|guarantee| guarantee.verdict).max()? {
-        Verdict::Holds => Some("The run was linearizable."),
-        Verdict::Violated => Some("The run was not linearizable."),
+        Verdict::Holds => Some(Linearizability::Holds),
+        Verdict::Violated if is_claimed => Some(Linearizability::Violated),
+        Verdict::Violated => Some(Linearizability::NotClaimed),
         Verdict::Unknown => None,
     }
 }

@@ -13,12 +13,13 @@ use std::ops::Range;
 use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{Attribute, Cell, Color, ColumnConstraint, ContentArrangement, Table};
 
+use super::CheckedRuns;
 use super::counterexample::CitedRequest;
 use super::diagnosis::Problem;
 use super::findings::Findings;
 use super::opening::Opening;
 use super::overview::{self, OverviewCell, OverviewRow, Rating};
-use super::{CheckedRuns, prose};
+use super::prose::{self, Linearizability};
 use crate::analysis::words::plural;
 use crate::guarantees::Verdict;
 use crate::shared::finished::FinishedRun;
@@ -128,9 +129,15 @@ impl Printer {
     fn claims(&mut self, run: &FinishedRun, found: &Findings) {
         self.line(&format!("{} {}", found.system, prose::claims(run)));
         self.line_after(INDENT, &format!("These claims: {}.", prose::guarantee_counts(found)));
-        if let Some(sentence) = prose::linearizability(found) {
-            self.line_after(INDENT, sentence);
-        }
+        let sentence = match prose::linearizability(found) {
+            Some(Linearizability::Holds) => "The run was linearizable.",
+            Some(Linearizability::Violated) => "The run was not linearizable.",
+            Some(Linearizability::NotClaimed) => {
+                "It is not expected to be linearizable, and this run was not."
+            }
+            None => return,
+        };
+        self.line_after(INDENT, sentence);
     }
 
     /// Prints why a verdict is unknown, and the notes about the run.

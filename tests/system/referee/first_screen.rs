@@ -22,32 +22,40 @@ use crate::impact::region;
 use crate::page::{default_report, report_files};
 use crate::report::comparison;
 
-/// Checks that the first sentence, two timelines and the figures can be seen without scrolling.
+/// Checks that a laptop's screen shows the summary, and each mode's timeline and verdict, and that
+/// the table follows them.
 async fn assert_first_screen_fits(browser: &Browser) {
-    let ends = "[...document.querySelectorAll('#opening, #owners .timeline, \
-        #impact')].map((e) => e.getBoundingClientRect().bottom)";
-    let ends = browser.eval(ends).await;
-    let ends = ends.as_array().expect("a list");
-    assert!(ends.len() == 4 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
+    // A browser's own bars take the rest of the screen's 768 pixels.
+    browser.set_viewport(1_366, 640).await;
+    let boxes = "[...document.querySelectorAll('#opening, #owners article, #impact')]\
+        .map((e) => e.getBoundingClientRect().toJSON())";
+    let boxes = browser.eval(boxes).await;
+    let [_, _, timeline, table] = &boxes.as_array().expect("a list")[..] else { panic!("{boxes}") };
+    assert!(timeline["bottom"].as_f64() <= Some(640.0), "{boxes}");
+    assert!(timeline["bottom"].as_f64() <= table["top"].as_f64(), "{boxes}");
+
+    let verdicts = "[...document.querySelectorAll('#owners .verdict')].map((e) => e.innerText)";
+    let expected = json!(["✓ linearizable", "not linearizable, as expected"]);
+    assert_eq!(browser.eval(verdicts).await, expected);
 }
 
 #[tokio::test]
 async fn the_finished_page_in_docs_shows_the_difference() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/comparison.html");
     let Some(browser) = Browser::open(&page, &[]).await else { return };
-    browser.set_viewport(1_280, 800).await;
     browser.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true })).await;
     assert_first_screen_fits(&browser).await;
     assert_eq!(browser.console().await, Vec::<String>::new());
     if let Ok(file) = std::env::var("QUORATE_PICTURE") {
+        browser.set_viewport(1_366, 768).await;
         std::fs::write(file, browser.client.screenshot().await.unwrap()).unwrap();
     }
 
-    // On a phone, both modes are still beside each other on the first screen.
+    // On a phone, both modes are still beside each other in the table.
     browser.set_viewport(390, 800).await;
     let table =
         browser.eval("document.getElementById('impact').getBoundingClientRect().toJSON()").await;
-    assert!(table["right"].as_f64() <= Some(390.0) && table["bottom"].as_f64() <= Some(800.0));
+    assert!(table["right"].as_f64() <= Some(390.0), "{table}");
     assert_eq!(browser.eval("document.querySelectorAll('#impact tbody td').length").await, 16);
     browser.close().await;
 }
@@ -56,7 +64,6 @@ async fn the_finished_page_in_docs_shows_the_difference() {
 async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
-    browser.set_width(1_280).await;
     let summary = browser.eval("document.getElementById('opening').textContent").await;
     // Units stay next to their numbers.
     let summary = summary.as_str().expect("a text").replace('\u{a0}', " ");

@@ -17,6 +17,12 @@ const SHARE_BEFORE = 0.25;
 const SHARE_AFTER = 0.8;
 /** Requests that fail because of a fault may have been sent this long before it. */
 const EARLY_MS = 200;
+/** The words for each value of a system's `linearizability`. */
+const VERDICTS = {
+  holds: "✓ linearizable",
+  violated: "✗ not linearizable",
+  "not-claimed": "not linearizable, as expected",
+};
 
 /** The timeline of each system that has been drawn. */
 const timelines = new Map();
@@ -135,7 +141,11 @@ function samplingRemark() {
 
 function addTimelineContainer(system) {
   const about = isTeachingModel(system) ? `teaching model · ${system.about}` : system.about;
-  const heading = html("h3", {}, system.name, html("small", {}, about));
+  const heading = html("h3", {}, system.name, " ", html("small", {}, about));
+  if (system.linearizability) {
+    const attributes = { class: `verdict ${system.linearizability}` };
+    heading.firstChild.after(" ", html("span", attributes, VERDICTS[system.linearizability]));
+  }
   const container = html("div", { class: "picture" });
   byId("owners").append(html("article", { "data-system": system.name }, heading, container));
   return container;

@@ -1,4 +1,4 @@
-// The top of the first screen: the opening summary, and the table of what applications noticed.
+// The opening summary above the timelines, and the table of what applications noticed below them.
 // `report/opening.rs` and `report/overview.rs` have worded both.
 
 import { byId, html } from "../../../web/dom.js";

@@ -1,4 +1,4 @@
-// The verdicts: each system's claims on the first screen, and the sections "Guarantees" and
+// The verdicts: each system's claims beside the overview, and the sections "Guarantees" and
 // "Figures".
 //
 // The referee checks every guarantee that applies to a system, even one that the system does not
@@ -30,7 +30,7 @@ function stateMark(state) {
   return html("span", { class: `mark ${state}`, "aria-hidden": "true" }, STATES[state].symbol);
 }
 
-/** Shows on the first screen what each system claims, and whether that held. */
+/** Shows beside the overview table what each system claims, and whether that held. */
 export function showClaims() {
   for (const { name, verdict, claims, kept } of report.systems) {
     const counts = html("span", { class: `kept ${verdict}` }, `These claims: ${kept}`);
@@ -161,7 +161,7 @@ function systemCard(system) {
   return card;
 }
 
-/** Shows the further figures, and the definitions of those on the first screen. */
+/** Shows the further figures, and the definitions of those in the overview. */
 export function showFigureTable() {
   const rows = [...report.place_figures, ...report.figures].map(({ title, rule, values }) => {
     const heading = html("th", { scope: "row" }, title, html("small", {}, rule));
