@@ -1,10 +1,12 @@
 # Five servers in containers, each with its own volume. cp tolerates the loss of two of them.
 #
-#   deploy/release                                                          builds the image
-#   docker-compose --file deploy/compose.yaml --project-name quorate up --detach
-#   docker exec quorate_node-1_1 /quorate cluster
-#   docker network disconnect quorate_peers quorate_node-1_1                isolates server 1
-#   docker network connect --alias node-1 quorate_peers quorate_node-1_1    reconnects it
+#   deploy/release                                                 builds the image
+#   export COMPOSE_FILE=deploy/compose.yaml COMPOSE_PROJECT_NAME=quorate
+#   docker-compose up --detach                                     or `docker compose`
+#   first=$(docker-compose ps --quiet node-1)
+#   docker exec "$first" /quorate cluster
+#   docker network disconnect quorate_peers "$first"               isolates server 1
+#   docker network connect --alias node-1 quorate_peers "$first"   reconnects it
 #
 # The servers are reachable only from the network `peers`, and from this machine through the ports
 # below. If that network is not trusted, mount the secrets from a volume, and set QUORATE_TLS_CERT,

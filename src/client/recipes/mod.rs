@@ -1,5 +1,5 @@
 //! Recipes on top of leases and watches. They are compatible with those of the Python and
-//! Elixir clients, and `docs/guides/recipes.md` gives the layout of their keys.
+//! Elixir clients, and `docs/internals/recipes.md` gives the layout of their keys.
 //!
 //! - [`election`]: one holder of a name
 //! - [`group`]: a membership that lasts as long as its process

@@ -1,4 +1,4 @@
-"""The recipes, which combine leases and watches. docs/guides/recipes.md describes their keys.
+"""The recipes, which combine leases and watches. docs/internals/recipes.md describes their keys.
 
 - `election`: one leader among several candidates.
 - `group`: memberships that last until they are closed.

@@ -1,6 +1,6 @@
 //! A worker's conclusions from the pool's entries, above all its *share*: the number of shards that
-//! it should own. `docs/guides/recipes.md` has these rules, because workers in all languages have
-//! to reach the same conclusions. This module does no I/O.
+//! it should own. `docs/internals/recipes.md` has these rules, because workers in all languages
+//! have to reach the same conclusions. This module does no I/O.
 //!
 //! The entries are the workers, which are members of a group, and their *claims*, which are the
 //! names of the shards. The shards are divided among the ready workers, and the oldest workers take

@@ -1,4 +1,4 @@
-//! Shard handlers on real threads, and the fixture that `docs/guides/application.md` shows.
+//! Shard handlers on real threads, and the fixture that `docs/guides/application.md` links to.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

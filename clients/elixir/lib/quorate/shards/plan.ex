@@ -1,7 +1,7 @@
 defmodule Quorate.Shards.Plan do
   @moduledoc false
   # Computes one worker's share from one view of a pool (protocol H6). All clients have to decide in
-  # the same way; the steps are in docs/guides/recipes.md, under "Shards in another language".
+  # the same way; the steps are in docs/internals/recipes.md, under "Shards".
   #
   # The ready workers divide the shards evenly, and the oldest take the remainder. For example,
   # three ready workers with 8 shards get 3, 3 and 2. If no worker is ready, the others count.

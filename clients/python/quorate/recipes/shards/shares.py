@@ -31,7 +31,7 @@ class Decision(NamedTuple):
 
 
 def decide(entries: list[Entry], member: str, count: int) -> Decision:
-    """Applies steps 2 to 5 of "Shards in another language" in docs/guides/recipes.md."""
+    """Applies steps 2 to 5 of "Shards" in docs/internals/recipes.md."""
     conflict = next((entry for entry in entries if _conflicts(entry, count)), None)
     members = [entry for entry in entries if entry.group]
     own = next((entry for entry in members if entry.member == member), None)
