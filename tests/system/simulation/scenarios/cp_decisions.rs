@@ -190,10 +190,13 @@ fn c18_a_fit_leader_waits_before_it_resigns_for_a_broken_link() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         wait(20_000).await;
-        for seconds in [20, 60] {
+        // The second leader also has to wait for a minute after the first transfer.
+        for (stays_ms, goes_ms) in [(9_000, 20_000), (30_000, 60_000)] {
             let [leader, cut_off, _] = ranks(&nodes).await;
             partition(&nodes, &[(leader, cut_off), (cut_off, leader)]);
-            wait(seconds * 1_000).await;
+            wait(stays_ms).await;
+            assert_eq!(nodes.leader(), Some(leader));
+            wait(goes_ms - stays_ms).await;
             assert_ne!(nodes.leader(), Some(leader));
             nodes.heal();
             wait(9_000).await;

@@ -217,11 +217,6 @@ impl Context<'_> {
         has_ended || is_misled
     }
 
-    /// Returns the last time at which one of the leader's connections was closed here.
-    pub fn disconnected_ms(&self, leader: Heard) -> u64 {
-        self.node.disconnected_ms.get(&(leader.server, leader.incarnation)).copied().unwrap_or(0)
-    }
-
     pub fn begins_handover(&self) -> bool {
         let (Some(before), Some(state)) = (&self.node.before, &self.node.state) else {
             return false;

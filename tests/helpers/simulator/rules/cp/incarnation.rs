@@ -125,10 +125,6 @@ impl InnerState {
         self.raft.last_membership.membership().get_joint_config()
     }
 
-    pub fn is_voter(&self, member: NodeId) -> bool {
-        self.voter_sets().iter().any(|voters| voters.contains(&member))
-    }
-
     /// Returns the term in which this server leads, once it has applied an entry of that term.
     pub fn established_term(&self) -> Option<u64> {
         let applied_term = self.raft.applied.map(|applied| applied.committed_leader_id().term);

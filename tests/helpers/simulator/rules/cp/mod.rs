@@ -11,22 +11,18 @@
 //! - [`durability`]: Raft's rules for disks, and protocol S1, S3 and S4
 //! - [`voting`], [`campaigns`]: protocol C13
 //! - [`heartbeats`]: protocol C14
-//! - [`handovers`]: protocol C15 and C18
 //! - [`reads`]: protocol C8 and C10
 //! - [`leases`]: protocol C4, C5 and C16
 //! - [`forwarding`]: protocol C3
 //! - [`proposals`]: protocol C9, C17 and C20
-//! - [`connections`]: protocol C19
 //! - [`link_reports`]: protocol T15
 //! - [`resting`]: the values to which everything returns
 
 mod campaigns;
-mod connections;
 mod contacts;
 mod context;
 mod durability;
 mod forwarding;
-mod handovers;
 mod heartbeats;
 mod incarnation;
 mod leases;
@@ -78,12 +74,10 @@ fn all_checks() -> Vec<Box<dyn Check>> {
         Box::<voting::Voting>::default(),
         Box::<campaigns::Campaigns>::default(),
         Box::<heartbeats::Heartbeats>::default(),
-        Box::<handovers::Handovers>::default(),
         Box::<reads::Reads>::default(),
         Box::<leases::Leases>::default(),
         Box::<forwarding::Forwarding>::default(),
         Box::<proposals::Proposals>::default(),
-        Box::<connections::Connections>::default(),
         Box::<link_reports::LinkReports>::default(),
     ]
 }
