@@ -125,9 +125,13 @@ def renew_quorate(systems: Systems, callers: int, leases: int, count: int) -> fl
 @functools.cache
 def etcd_leases(systems: Systems, count: int) -> list[int]:
     async def grant() -> list[int]:
+        ids: list[int] = []
         async with aetcd.Client(HOST, systems.etcd.port) as client:
-            leases = await asyncio.gather(*(client.lease(TTL) for _ in range(count)))
-            return [lease.id for lease in leases]
+            # etcd rejects requests while thousands of them wait to be applied.
+            while missing := min(CALLERS, count - len(ids)):
+                leases = await asyncio.gather(*(client.lease(TTL) for _ in range(missing)))
+                ids += [lease.id for lease in leases]
+        return ids
 
     return systems.run(grant())
 
