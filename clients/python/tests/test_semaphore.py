@@ -91,7 +91,7 @@ class SemaphoreTest(ClusterTest):
         def member(token):
             return quorate.Entry("", "", "g", str(token), {"limit": 2}, None, token, "")
 
-        place = _Place(member(100), 2, queues_for_name=False)
+        place = _Place(member(100), 2)
         wakeups = []
         joins = [(None, member(token)) for token in range(110)]
         for old, new in joins + [(member(token), None) for token in range(100)]:

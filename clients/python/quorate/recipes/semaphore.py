@@ -111,14 +111,13 @@ class _Place:
     """What a view shows of one waiter's place in the queue. A change takes constant time, and wakes
     the waiter up only if its `obstacle` has changed."""
 
-    def __init__(self, own: Entry, limit: int, queues_for_name: bool) -> None:
+    def __init__(self, own: Entry, limit: int) -> None:
         #: The reason why the waiter has to wait, a plain lock that makes it fail, or None.
         self.obstacle: str | Entry | None = NOT_LISTED
         self.changed = threading.Event()
 
         self._own = own
         self._limit = limit
-        self._queues_for_name = queues_for_name
         self._is_listed = False
         self._lock: Entry | None = None
         #: The number of members ahead of the waiter, in total and for each of their limits.
@@ -157,7 +156,7 @@ class _Place:
         if any(self._ahead >= limit for limit in +self._limits):
             return SMALLER_LIMIT
         # The waiter's own lease has the name if the response to an earlier attempt was lost.
-        if lock and lock.lease != self._own.lease and not self._queues_for_name:
+        if lock and lock.lease != self._own.lease:
             return f"{lock.owner!r} has the name"
         return None
 
@@ -259,10 +258,8 @@ class _Waiter:
 
     def _wait_for_turn(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
         """Waits until the permit is granted, and gives it its fencing token."""
-        # Candidates of an election pass the name on to each other, so it may never be free.
         limit = self._semaphore.limit
-        has_queue = permit._state.fences[permit.id].incarnation is not None
-        place = _Place(own, limit, has_queue and limit == 1 and not self._is_one_attempt)
+        place = _Place(own, limit)
         permit._state.listen(lambda _: place.changed.set())
 
         wait = None if self._is_one_attempt else 0.0
@@ -360,6 +357,12 @@ class _Waiter:
             log(logging.WARNING, f"{self._semaphore!r} {text}")
 
 
+class _ViewKey(NamedTuple):
+    name: str
+    ttl: float
+    shows_name: bool
+
+
 class _SharedView(NamedTuple):
     view: View
     users: set[Permit]
@@ -370,17 +373,21 @@ class _SharedViews:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        #: The views by the name and the TTL of their semaphore.
-        self._views: dict[tuple[str, float], _SharedView] = {}
+        self._views: dict[_ViewKey, _SharedView] = {}
 
     def open(self, client: Session, semaphore: Semaphore, permit: Permit) -> LocalCopy:
-        """Returns a copy of the queue and the name that stays open until the permit ends."""
-        key = (semaphore.name, semaphore.ttl)
+        """Returns a copy of the queue that stays open until the permit ends."""
+        # With a limit of 1, the first waiter queues for the name at the servers if they can, and so
+        # needs no events of it. The candidates of an election would never leave that name free.
+        has_queue = permit._state.fences[permit.id].incarnation is not None
+        key = _ViewKey(semaphore.name, semaphore.ttl, semaphore.limit > 1 or not has_queue)
         with self._lock:
             shared = self._views.get(key)
             # A view that has failed never recovers.
             if not shared or shared.view._local_copy().error:
-                filters = [("name", semaphore.name), ("group", _queue_group(semaphore))]
+                filters = [("group", _queue_group(semaphore))]
+                if key.shows_name:
+                    filters.append(("name", semaphore.name))
                 shared = _SharedView(View(client, filters, grace=semaphore.ttl), set())
                 self._views[key] = shared
             shared.users.add(permit)
@@ -388,7 +395,7 @@ class _SharedViews:
         permit._state.listen(lambda _: self._leave(key, shared, permit))
         return shared.view._local_copy()
 
-    def _leave(self, key: tuple[str, float], shared: _SharedView, permit: Permit) -> None:
+    def _leave(self, key: _ViewKey, shared: _SharedView, permit: Permit) -> None:
         with self._lock:
             shared.users.remove(permit)
             if shared.users:
