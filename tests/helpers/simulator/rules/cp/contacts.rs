@@ -34,8 +34,6 @@ pub struct Heard {
 pub struct LeaderContact {
     pub possible: Option<Heard>,
     pub certain: Option<Heard>,
-    /// The last time at which a new leader was heard, or one after two timeouts of silence.
-    pub silence_ended_ms: u64,
 }
 
 impl Heard {
@@ -62,7 +60,7 @@ impl LeaderContact {
         }
     }
 
-    pub fn note_response(&mut self, reply: &Reply, timeout_ms: u64, now_ms: u64) {
+    pub fn note_response(&mut self, reply: &Reply) {
         let call = &reply.call;
         let counts = call.suppresses_elections() && reply.confirms_leader();
         if !counts || call.term() < self.possible_term() {
@@ -71,9 +69,6 @@ impl LeaderContact {
 
         let heard = Heard::of(call, *call.received_ms.get().expect("it has a response"));
         let last_ms = self.certain.filter(|last| last.term == heard.term).map(|last| last.ms);
-        if last_ms.is_none_or(|last_ms| now_ms >= last_ms + at_least(2 * timeout_ms)) {
-            self.silence_ended_ms = now_ms;
-        }
         if last_ms <= Some(heard.ms) {
             self.certain = Some(heard);
         }

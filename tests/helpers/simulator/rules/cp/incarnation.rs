@@ -337,7 +337,7 @@ impl Incarnation {
             }
             Message::RequestBegun(call) => self.leader.note_request(call, now_ms),
             Message::ResponseSent(reply) => {
-                self.leader.note_response(reply, self.timeout_ms, now_ms);
+                self.leader.note_response(reply);
                 if reply.is_granted() {
                     self.note_vote(&reply.call);
                 }
