@@ -9,7 +9,7 @@
 //!   by the sections of `--help`
 //! - [`program`]: supervises the child process of `lock` and `run`
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
-//! - `reference`: the tests that generate the manual's lists of commands and settings
+//! - `reference_tests`: generate the manual's lists of commands and settings
 
 #[macro_use]
 mod stdout;
@@ -28,7 +28,7 @@ mod program;
 #[cfg(feature = "referee")]
 mod referee;
 #[cfg(all(test, feature = "referee"))]
-mod reference;
+mod reference_tests;
 mod secrets;
 mod servers;
 

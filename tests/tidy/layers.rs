@@ -350,7 +350,7 @@ fn imports_point_downwards() {
 #[test]
 fn only_quorate_input_reads_the_files_of_users() {
     // These read the files of the operating system, or those that Quorate has written.
-    const EXEMPT: &str = "input/ process/ agent/dns/system_resolver agent/health/hosts \
+    const EXEMPT: &str = "input/ process/ agent/dns/system_resolver resolver/ \
         agent/registrations/file server/env/ server/metrics/exposition server/node/memory \
         referee/systems/clock referee/systems/damage referee/systems/leftovers \
         referee/systems/process agent/consul/last_reads";

@@ -37,6 +37,7 @@ pub(crate) enum LeaseCommand {
     },
     /// Renews leases for another TTL
     Keepalive {
+        /// The ids of the leases
         #[arg(required = true, num_args = 1..=KEEP_ALIVE_LEN_MAX)]
         leases: Vec<LeaseId>,
         /// Exit with code 1 unless the lease still holds the entries with these fencing tokens
@@ -59,6 +60,7 @@ pub(crate) enum LeaseCommand {
     },
     /// Shows a lease, and the names and memberships bound to it
     Get {
+        /// The id of the lease
         lease: LeaseId,
         #[command(flatten)]
         page: PageArgs,
@@ -67,6 +69,7 @@ pub(crate) enum LeaseCommand {
     },
     /// Revokes a lease, and deletes everything bound to it
     Revoke {
+        /// The id of the lease
         lease: LeaseId,
         #[command(flatten)]
         connect: Connect,

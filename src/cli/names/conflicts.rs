@@ -31,6 +31,7 @@ enum ConflictsCommand {
     List(ListArgs),
     /// Acknowledges a conflict record on behalf of the owner that lost the name
     Ack {
+        /// The id of the record, which `quorate conflicts` shows
         id: RecordId,
         #[command(flatten)]
         connect: Connect,
