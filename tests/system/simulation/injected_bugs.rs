@@ -257,7 +257,7 @@ impl Trial {
                     let start = |mode| RunningApplications::start(cluster, &servers, steady(mode));
                     let _applications = Mode::ALL.map(start);
                     sleep(3 * SHORT_TTL).await;
-                    outages.check(cluster, scenario.settings.memory).await
+                    outages.check(cluster, scenario.settings.memory, false).await
                 })
             }
             Revoking => {
@@ -266,7 +266,7 @@ impl Trial {
                 scenario.settings = Settings { bugs, has_credentials: true, ..drawn.settings };
                 play(&scenario, async |cluster| {
                     let _revocations = Revocations::start(cluster);
-                    outages.check(cluster, scenario.settings.memory).await
+                    outages.check(cluster, scenario.settings.memory, true).await
                 })
             }
             Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &bugs).result.err()),

@@ -151,7 +151,7 @@ async fn run_all_phases(
         let _greedy = GreedyClient::start(&cluster, test, &servers, &scenario.settings);
         let has_credentials = scenario.settings.has_credentials;
         let _revocations = has_credentials.then(|| Revocations::start(&cluster));
-        outages.check(&cluster, scenario.settings.memory).await?;
+        outages.check(&cluster, scenario.settings.memory, has_credentials).await?;
     }
 
     // In `ap`, each side of a permanent partition has its own holders.

@@ -77,7 +77,11 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 
 /// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space.
 /// Returns the first failure.
-pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
+pub async fn watch_ap(
+    cluster: Arc<Cluster>,
+    id: NodeId,
+    changes_credentials: bool,
+) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
     let caller = &cluster.nodes[&id].caller;
     let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
@@ -89,7 +93,15 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId) -> anyhow::Error {
         let now = cluster.nodes[&id].machine.health();
 
         // A restarted node cannot serve until its disk responds.
-        if reply.is_ok() || !now.runs || (now.disk_hangs && now.incarnation > first_incarnation) {
+        let cannot_start = !now.runs || (now.disk_hangs && now.incarnation > first_incarnation);
+
+        // A node that cannot store a revocation must not serve anybody (protocol T16).
+        let starting = CommandError::NotApplied(Cause::Server(FailureReason::Starting));
+        let lacks_credentials = changes_credentials
+            && (now.disk_hangs || now.disk_is_filled)
+            && reply.as_ref().err() == Some(&starting);
+
+        if reply.is_ok() || cannot_start || lacks_credentials {
             served = Instant::now();
         }
         if served.elapsed() > PROGRESS_TIMEOUT {

@@ -80,7 +80,12 @@ impl Outages {
     }
 
     /// Runs the episodes on a cluster whose nodes have this memory budget.
-    pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
+    pub async fn check(
+        &self,
+        cluster: &Arc<Cluster>,
+        memory: usize,
+        changes_credentials: bool,
+    ) -> anyhow::Result<()> {
         cluster.simulation.note("THE OUTAGES BEGIN");
         delay_threads(cluster, self.thread_delay_ms_max);
         self.check_progress(cluster).await?;
@@ -88,7 +93,7 @@ impl Outages {
         // These tasks return only when a check fails.
         let mut tasks = JoinSet::new();
         for id in cluster.nodes.keys() {
-            tasks.spawn(checks::watch_ap(cluster.clone(), *id));
+            tasks.spawn(checks::watch_ap(cluster.clone(), *id, changes_credentials));
             tasks.spawn(checks::watch_limits(cluster.clone(), *id, memory));
         }
         let playing = async {
