@@ -14,9 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of concurrent writers. Together their requests are larger than a small reserve.
 const WRITERS: usize = 8;
 const META_LEN: usize = 16_000;
-/// The number of service instances. Together they exceed the minimum quota of a credential.
+/// The number of service instances. Together they exceed the minimum quota of a credential. They
+/// fit into a quarter of the smallest table's reserve, which is all that a leak has to leave them.
 const INSTANCES: usize = 3;
-const INSTANCE_META_LEN: usize = 8_000;
+const INSTANCE_META_LEN: usize = 5_000;
 /// In a third of a smaller table, the minimum quota of a credential would hold too few leases.
 const FALLING_TABLE_BYTES_MIN: usize = 1 << 20;
 
