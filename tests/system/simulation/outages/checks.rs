@@ -75,8 +75,8 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
     })
 }
 
-/// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space.
-/// Returns the first failure.
+/// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space,
+/// unless its disk keeps it from storing a change of the credentials. Returns the first failure.
 pub async fn watch_ap(
     cluster: Arc<Cluster>,
     id: NodeId,
