@@ -34,6 +34,7 @@ class Lifecycle(unittest.TestCase):
         kubernetes.add_volumes(24)
         start, self.renewal = documented_commands("kubernetes.md", "Start")
         self.with_secrets(start.split("kubectl apply")[0])
+        self.admin_function = next(line for line in start.splitlines() if line.startswith("admin()"))
         self.token = (self.dir / "secrets/admin.token").read_text().strip()
 
     def with_secrets(self, script):
@@ -142,6 +143,18 @@ class Lifecycle(unittest.TestCase):
         self.with_secrets(self.renewal)
         self.assertEqual({key for key, _ in before.items() ^ secret().items()}, {"tls.crt", "tls.key"})
 
+    def check_replacement_of_the_admin_token(self):
+        before = secret()
+        (file := self.dir / "secrets/admin.token").unlink()
+        _, recipe = documented_commands("recovery.md", "A lost admin token")
+        self.with_secrets(f"{self.admin_function}\n{recipe}")
+        self.token = file.read_text().strip()
+
+        listed = kubectl(*IN_POD, "credential", "list", "--credential-file", "/dev/stdin", input=self.token)
+        self.assertEqual(len(re.findall(r"^admin ", listed, re.MULTILINE)), 2, listed)
+        self.assertEqual(secret(), before)
+        self.assertNotIn("rescue", kubectl("get", "pods", *PODS, "--output", "json"))
+
     def check_rollout_with_a_pod_down(self):
         def ready():
             fields = '{range .items[*]}{.status.conditions[?(@.type=="Ready")].status}{.metadata.deletionTimestamp} {.metadata.uid}{"\\n"}{end}'
@@ -192,6 +205,10 @@ class Lifecycle(unittest.TestCase):
 
         self.step("a rollout waits while a pod is down")
         self.check_rollout_with_a_pod_down()
+        load.check()
+
+        self.step("the admin's access token is lost")
+        self.check_replacement_of_the_admin_token()
         load.check()
 
         self.step("from 3 pods to 5, and back")

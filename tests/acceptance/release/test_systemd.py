@@ -234,7 +234,7 @@ class Package(unittest.TestCase):
         self.assertIn("unauthorized", db5.shell("quorate whereis open --tls-roots open/ca.crt", check=False))
 
     def test_a_lost_admin_token_is_replaced_through_a_follower(self):
-        (recipe,) = documented_commands("recovery.md", "A lost admin")
+        recipe, _ = documented_commands("recovery.md", "A lost admin")
         self.db1.quorate("cluster transfer db1")
         self.db1.shell("mv admin.token lost.token")
         self.db2.shell(recipe + "cp admin.token secrets")
