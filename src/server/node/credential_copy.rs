@@ -36,6 +36,8 @@ const NO_TOKENS: &str = "this server requires access tokens, but its cluster has
 /// - The file exists only if the node has caught up at some time, and does not know it to be out of
 ///   date. A new node replays old generations, which must not count as a copy after a crash.
 /// - A change is in effect before it is durable, and is confirmed only once it is durable.
+/// - Only the log grants anything. A peer's copy can only spare access tokens that this copy has,
+///   so a compromised peer cannot add one.
 pub struct CredentialCopy {
     pub current: CurrentCredentials,
     /// The generation in the file, or `None` if there is no file.
@@ -54,6 +56,8 @@ struct Doubts {
     has_started: bool,
     /// A generation that the other servers have had for some time.
     overdue_generation: u64,
+    /// A peer's newer copy, which shows the access tokens that the missing changes do not affect.
+    newer: Option<ClusterCredentials>,
 }
 
 impl CredentialCopy {
@@ -93,6 +97,12 @@ impl CredentialCopy {
         self.cluster.borrow().generation
     }
 
+    /// Returns the copy as its file has it.
+    pub fn encode(&self) -> Vec<u8> {
+        let cluster = self.cluster.borrow().clone();
+        encode_copy(&cluster)
+    }
+
     pub fn are_required(&self) -> bool {
         self.current.load().are_required
     }
@@ -117,17 +127,28 @@ impl CredentialCopy {
         }
     }
 
-    /// Serves no client until the copy has this generation.
-    pub fn require_generation(&self, generation: u64) {
+    /// Returns whether this copy or a peer's has shown what a generation has changed.
+    pub fn has_seen(&self, generation: u64) -> bool {
+        let newer = self.lock_doubts().newer.as_ref().map_or(0, |newer| newer.generation);
+        generation <= newer.max(self.generation())
+    }
+
+    /// Until the copy has this generation, serves only the access tokens that are unchanged in a
+    /// peer's copy of at least that generation: `newer`, or else that of an earlier call.
+    pub fn require_generation(&self, generation: u64, newer: Option<ClusterCredentials>) {
         let mut doubts = self.lock_doubts();
         let was_behind = doubts.overdue_generation > self.generation();
         let is_behind = generation > self.generation();
+        let has_news = newer.is_some() || generation != doubts.overdue_generation;
 
         doubts.overdue_generation = generation;
-        if is_behind != was_behind {
-            if is_behind {
-                tracing::warn!("this server serves no client, because {BEHIND}");
-            }
+        let newest = newer.or(doubts.newer.take());
+        doubts.newer = newest.filter(|newer| is_behind && newer.generation >= generation);
+
+        if is_behind && !was_behind {
+            tracing::warn!("{BEHIND}; meanwhile it rejects the clients that the change may affect");
+        }
+        if has_news && (is_behind || was_behind) {
             self.publish(doubts);
             // Wake `write_changes`.
             self.cluster.send_modify(|_| {});
@@ -148,12 +169,16 @@ impl CredentialCopy {
 
         let sources = [own.as_ref(), if is_replicated { None } else { initial.as_ref() }];
         let files = Vec::from_iter(sources.into_iter().flatten().map(|file| file.load().clone()));
-        let mut next =
-            self.current.load().rebuilt(&cluster, &Vec::from_iter(files.iter().map(Arc::as_ref)));
+        let files = Vec::from_iter(files.iter().map(Arc::as_ref));
+        let mut next = self.current.load().rebuilt(&cluster, &files);
 
         next.unavailable = if !doubts.has_started && (is_replicated || initial.is_some()) {
             Some(STARTING)
         } else if doubts.overdue_generation > cluster.generation {
+            if let Some(newer) = &doubts.newer {
+                let own = own.as_ref().map(|file| file.load().clone());
+                next.keep_unchanged(&next.rebuilt(newer, own.as_deref().as_slice()));
+            }
             Some(BEHIND)
         } else if own.is_none() && next.are_required && next.is_empty() {
             Some(NO_TOKENS)

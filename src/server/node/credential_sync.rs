@@ -1,9 +1,10 @@
 //! Keeps a node's copy of the credentials current, and changes them while the node leads.
 //!
-//! The copy follows the log. A node whose disk is full or hangs applies nothing, and would keep
-//! accepting a revoked access token. Nodes therefore also ask each other for their generations, and
-//! a node that stays behind serves no client. With the same *inquiry*, the leader learns who has
-//! confirmed a change, and a list gets the last uses (protocol T16).
+//! The copy follows the log. A node that has lost its link to the leader, or whose disk is full or
+//! hangs, applies nothing, and would keep accepting a revoked access token. Nodes therefore also
+//! ask each other for their generations. A node that stays behind fetches a peer's copy, and serves
+//! only the access tokens on which both copies agree. With the same *inquiry*, the leader learns
+//! who has confirmed a change, and a list gets the last uses (protocol T16).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use minicbor::bytes::ByteArray;
+use minicbor::bytes::{ByteArray, ByteVec};
 use minicbor::{Decode, Encode};
 use quorate_api::{
     CredentialChangeBody, CredentialListBody, FailureReason, ListedCredentialBody, ListedTokenBody,
@@ -26,10 +27,12 @@ use super::credential_copy::CredentialCopy;
 use super::identity_store::IdentityStore;
 use super::security::PEER_ADVICE;
 use crate::cluster::{CredentialChangeResult, MembershipChange};
-use crate::credentials::{CredentialChange, CredentialRejection, TokenHash, plan};
+use crate::credentials::{
+    ClusterCredentials, CredentialChange, CredentialRejection, TokenHash, plan,
+};
 use crate::env::Env;
 use crate::net::identity::Purpose;
-use crate::net::rpc::{self, LateResponse, RpcClients};
+use crate::net::rpc::{self, LateResponse, RpcClient, RpcClients};
 use crate::net::transport::PeerTransport;
 use crate::raft::credentials::CredentialLog;
 use crate::raft::formats::v4;
@@ -37,6 +40,8 @@ use crate::registry::{CommandFailure, CommandOptions};
 
 /// The time between two comparisons of the generations.
 const COMPARE_PERIOD: Duration = Duration::from_secs(1);
+/// The time for fetching a peer's copy, by which a node that is behind delays its reaction.
+const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time within which a server has to confirm a change.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which a restarted node tries to catch up, before it serves with its copy.
@@ -59,6 +64,8 @@ struct Inquiry {
     awaits_generation: bool,
     #[n(2)]
     wants_uses: bool,
+    #[n(3)]
+    wants_copy: bool,
 }
 
 /// A member's response to an [`Inquiry`].
@@ -78,6 +85,17 @@ struct CopyReport {
     /// True if the member leads a cluster without credentials, and has none to give it.
     #[n(5)]
     leads_without_initial: bool,
+    /// The member's encoded copy, if the inquiry asked for it.
+    #[n(6)]
+    copy: Option<ByteVec>,
+}
+
+/// A generation that most peers have.
+#[derive(Default)]
+struct Expected {
+    generation: u64,
+    /// The node names of the peers that have reported at least this generation.
+    sources: Vec<String>,
 }
 
 /// The report of each member by its node name, or `None` if it has not responded.
@@ -185,7 +203,7 @@ impl CredentialSync {
 
     /// Notices if this node lacks a generation that the other members had a period ago.
     async fn compare(&self) {
-        let mut expected = 0;
+        let mut expected = Expected::default();
         loop {
             // After a pause, the members get as long to respond as after a restart, and whatever
             // they have is overdue.
@@ -193,14 +211,15 @@ impl CredentialSync {
                 let asking = async {
                     loop {
                         match self.ask_generation(Instant::now() + COMPARE_PERIOD).await {
-                            Some(generation) => return generation,
+                            Some(reported) => return reported,
                             None => sleep(CATCH_UP_PAUSE).await,
                         }
                     }
                 };
                 expected = timeout(RESTART_TIMEOUT, asking).await.unwrap_or(expected);
             }
-            self.copy.require_generation(expected);
+            let newer = self.fetch_unseen(&expected).await;
+            self.copy.require_generation(expected.generation, newer);
 
             // A change waits this long for a paused node, and then responds without it.
             if self.copy.generation() != 0 {
@@ -220,16 +239,34 @@ impl CredentialSync {
 
     /// Returns the generation that more than half of the responding peers have, so that one faulty
     /// peer cannot stop this node. Returns `None` if there are peers, and none responds.
-    async fn ask_generation(&self, deadline: Instant) -> Option<u64> {
+    async fn ask_generation(&self, deadline: Instant) -> Option<Expected> {
         let inquiry = Inquiry { generation: self.copy.generation(), ..Inquiry::default() };
         let reports = self.ask_peers(inquiry, deadline).await;
         if reports.is_empty() {
-            return Some(0);
+            return Some(Expected::default());
         }
 
         let mut generations = Vec::from_iter(reports.values().flatten().map(|it| it.generation));
         generations.sort_unstable_by(|one, other| other.cmp(one));
-        generations.get(generations.len() / 2).copied()
+        let generation = *generations.get(generations.len() / 2)?;
+
+        let has_generation = |report: &CopyReport| report.generation >= generation;
+        let sources = reports.into_iter().filter(|(_, it)| it.as_ref().is_some_and(has_generation));
+        Some(Expected { generation, sources: sources.map(|(name, _)| name).collect() })
+    }
+
+    /// Fetches a peer's copy, if this node does not know what a generation has changed.
+    async fn fetch_unseen(&self, expected: &Expected) -> Option<ClusterCredentials> {
+        if self.copy.has_seen(expected.generation) {
+            return None;
+        }
+
+        // The choice is random, because the link to one peer may lose all large packets.
+        let source = &expected.sources[self.env.random() as usize % expected.sources.len()];
+        let client = self.connect_to_peers().remove(source)?;
+        let inquiry = Inquiry { wants_copy: true, ..Inquiry::default() };
+        let report = ask(&client, inquiry, Instant::now() + FETCH_TIMEOUT).await?;
+        v4::credentials::decode_copy(&report.copy?).ok()
     }
 
     /// Gives a cluster without credentials the initial ones.
@@ -292,11 +329,19 @@ impl CredentialSync {
             is_peer_port_exposed: self.is_peer_port_exposed,
             started_at: self.started_at,
             last_uses,
+            copy: inquiry.wants_copy.then(|| self.copy.encode().into()),
         }
     }
 
     /// Asks the other members.
     async fn ask_peers(&self, inquiry: Inquiry, deadline: Instant) -> CopyReports {
+        let clients = self.connect_to_peers();
+        let reports = join_all(clients.values().map(|client| ask(client, inquiry, deadline))).await;
+        clients.into_keys().zip(reports).collect()
+    }
+
+    /// Returns a client for each other member, by its node name.
+    fn connect_to_peers(&self) -> BTreeMap<String, RpcClient> {
         // The log has a new member before the data directory does.
         let identity = self.identity.current();
         let in_log = self.cp.get().map(|cp| cp.membership().borrow().records());
@@ -305,16 +350,13 @@ impl CredentialSync {
         peers.remove(&identity.node);
 
         let clients = self.peers.connect(peers.iter().map(|(id, peer)| (*id, peer.addr.clone())));
-        let ask = async |client: rpc::RpcClient| {
-            minicbor::decode(&client.ask(encode(&inquiry), deadline).await.ok()?).ok()
-        };
-        let reports = join_all(clients.into_iter().map(ask)).await;
-        peers.into_values().map(|peer| peer.name).zip(reports).collect()
+        peers.into_values().map(|peer| peer.name).zip(clients).collect()
     }
 
     /// Asks all members, including this node, whether they have a generation on their disks.
     async fn confirm(&self, generation: u64, wants_uses: bool, deadline: Instant) -> CopyReports {
-        let inquiry = Inquiry { generation, awaits_generation: true, wants_uses };
+        let inquiry =
+            Inquiry { generation, awaits_generation: true, wants_uses, wants_copy: false };
         let deadline = deadline.min(Instant::now() + CONFIRM_TIMEOUT);
 
         let own = timeout_at(deadline, self.report(inquiry));
@@ -462,6 +504,10 @@ fn unconfirmed(reports: &CopyReports, generation: u64) -> Vec<String> {
     let has_confirmed = |report: &CopyReport| report.durable >= Some(generation);
     let missing = reports.iter().filter(|(_, report)| !report.as_ref().is_some_and(has_confirmed));
     missing.map(|(name, _)| name.clone()).collect()
+}
+
+async fn ask(client: &RpcClient, inquiry: Inquiry, deadline: Instant) -> Option<CopyReport> {
+    minicbor::decode(&client.ask(encode(&inquiry), deadline).await.ok()?).ok()
 }
 
 fn encode(message: &impl Encode<()>) -> Bytes {

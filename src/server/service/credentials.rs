@@ -49,8 +49,10 @@ pub struct Credentials {
     usages: BTreeMap<CredentialName, Arc<Usage>>,
     /// False if every client may do everything.
     pub are_required: bool,
-    /// The reason why the server cannot judge any access token now, and so serves no client.
+    /// The reason why the server cannot judge access tokens now, except those in `unchanged`.
     pub unavailable: Option<&'static str>,
+    /// The access tokens that are known to be unaffected by the changes that this server lacks.
+    unchanged: BTreeSet<TokenHash>,
     /// The number of credentials that may write something.
     pub writers: usize,
     /// A hash of the tokens that only the files have. It could confirm a guessed access token, so
@@ -67,7 +69,7 @@ pub struct Credentials {
 pub enum TokenError {
     Unknown,
     Expired,
-    /// The server cannot judge any access token now, for this reason.
+    /// The server cannot judge the access token now, for this reason.
     Unavailable(&'static str),
 }
 
@@ -85,6 +87,7 @@ impl Credentials {
             usages: BTreeMap::new(),
             are_required: false,
             unavailable: None,
+            unchanged: BTreeSet::new(),
             writers: 0,
             fingerprint: fingerprint(&BTreeMap::new()),
             trusted_until_ms: Arc::new(AtomicU64::new(u64::MAX)),
@@ -122,10 +125,19 @@ impl Credentials {
             usages,
             are_required: cluster.generation != 0 || !files.is_empty(),
             unavailable: None,
+            unchanged: BTreeSet::new(),
             fingerprint: fingerprint(&local),
             trusted_until_ms: self.trusted_until_ms.clone(),
             clock: self.clock.clone(),
         }
+    }
+
+    /// Keeps accepting the access tokens that have the same permissions and expiry in `newer`.
+    pub fn keep_unchanged(&mut self, newer: &Self) {
+        let unchanged = self.tokens.iter().filter(|(hash, caller)| {
+            newer.tokens.get(hash).is_some_and(|newer| newer.has_terms_of(caller))
+        });
+        self.unchanged = unchanged.map(|(hash, _)| *hash).collect();
     }
 
     /// Returns the credentials of a server that has only this file.
@@ -151,16 +163,20 @@ impl Credentials {
         &self,
         token: impl FnOnce() -> Option<&'t [u8]>,
     ) -> Result<Principal, TokenError> {
-        if let Some(reason) = self.unavailable {
-            return Err(TokenError::Unavailable(reason));
-        }
-        if !self.are_required {
+        if !self.are_required && self.unavailable.is_none() {
             return Ok(Principal::anybody());
+        }
+
+        let token = token();
+        if let Some(reason) = self.unavailable
+            && !token.is_some_and(|token| self.unchanged.contains(&TokenHash::of(token)))
+        {
+            return Err(TokenError::Unavailable(reason));
         }
         if self.was_paused() {
             return Err(TokenError::Unavailable(PAUSED));
         }
-        self.find(token().ok_or(TokenError::Unknown)?).cloned()
+        self.find(token.ok_or(TokenError::Unknown)?).cloned()
     }
 
     /// Returns the principal of an access token, and records the token's use.
@@ -177,9 +193,14 @@ impl Credentials {
 
     /// Returns whether a client would be authenticated as before.
     pub fn still_accepts(&self, caller: &Principal) -> bool {
-        if self.unavailable.is_some() || !self.are_required {
-            return self.unavailable.is_none();
+        if self.unavailable.is_some() {
+            if !caller.token().is_some_and(|hash| self.unchanged.contains(hash)) {
+                return false;
+            }
+        } else if !self.are_required {
+            return true;
         }
+
         let Some(known) = caller.token().and_then(|hash| self.tokens.get(hash)) else {
             return false;
         };

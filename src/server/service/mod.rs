@@ -112,7 +112,7 @@ impl Service {
         self.credentials.load().are_required
     }
 
-    /// Returns the reason if this server cannot judge any access token now.
+    /// Returns the reason if this server cannot judge every access token now.
     pub fn authentication_obstacle(&self) -> Option<&'static str> {
         self.credentials.load().unavailable
     }

@@ -251,9 +251,9 @@ fn a_revoked_access_token_is_rejected_after_downtime_on_a_new_server_and_despite
 }
 
 #[test]
-fn a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation() {
+fn a_server_that_misses_changes_serves_only_the_unchanged_access_tokens() {
     if !crate::full_disk::in_own_mounts(
-        "cluster_credentials::a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation",
+        "cluster_credentials::a_server_that_misses_changes_serves_only_the_unchanged_access_tokens",
     ) {
         return;
     }
@@ -261,6 +261,7 @@ fn a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation() {
     let disk = NodeDisk::new(&nodes.data(2)).unwrap();
     let mut cluster = Secured::with_initial_admin(nodes);
     let leaked = cluster.create("team --write team/");
+    let narrowed = cluster.create("other --write other/");
     cluster.lead_from_first();
 
     // With a current copy, the server serves `ap` although `cp` cannot start.
@@ -272,6 +273,15 @@ fn a_server_with_a_full_disk_stops_serving_if_it_misses_a_revocation() {
     assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
     until("the server has noticed", || cluster.status(2, &leaked, AP) == 503);
     assert_eq!(cluster.status(2, "", "GET /readyz?mode=ap"), 503);
+    until("the others are served", || cluster.status(2, &narrowed, AP) == 200);
+
+    // The server follows further changes, but grants nothing on the word of a peer.
+    let added = String::from_utf8(cluster.run("credential create late").stdout).unwrap();
+    cluster.run("credential update other --read other/");
+    until("the old permissions are withdrawn", || cluster.status(2, &narrowed, AP) == 503);
+    until("the admin is served", || cluster.status(2, &cluster.admin, AP) == 200);
+    assert_eq!(cluster.statuses(added.trim(), AP), [200, 200, 503]);
+    assert_eq!(cluster.statuses(&leaked, AP), [401, 401, 503]);
 
     // The outdated copy does not come back with a restart.
     until("the copy is deleted", || !cluster.nodes.data(2).join("credentials.copy").exists());

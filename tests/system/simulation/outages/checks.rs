@@ -76,7 +76,7 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 }
 
 /// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space,
-/// unless its disk keeps it from storing a change of the credentials. Returns the first failure.
+/// unless it restarts on a disk that could not store the credentials. Returns the first failure.
 pub async fn watch_ap(
     cluster: Arc<Cluster>,
     id: NodeId,
@@ -95,10 +95,11 @@ pub async fn watch_ap(
         // A restarted node cannot serve until its disk responds.
         let cannot_start = !now.runs || (now.disk_hangs && now.incarnation > first_incarnation);
 
-        // A node that cannot store a revocation must not serve anybody (protocol T16).
+        // A node that could not store a revocation restarts without a copy (protocol T16).
         let starting = CommandError::NotApplied(Cause::Server(FailureReason::Starting));
         let lacks_credentials = changes_credentials
-            && (now.disk_hangs || now.disk_is_filled)
+            && now.disk_is_filled
+            && now.incarnation > first_incarnation
             && reply.as_ref().err() == Some(&starting);
 
         if reply.is_ok() || cannot_start || lacks_credentials {
