@@ -54,7 +54,8 @@ pub struct CredentialCopy {
 #[derive(Default)]
 struct Doubts {
     has_started: bool,
-    /// A generation that the other servers have had for some time.
+    /// The highest generation that the other servers have had for some time. It stays if they
+    /// become unreachable, and falls only if a quorum refutes it.
     overdue_generation: u64,
     /// A peer's newer copy, which shows the access tokens that the missing changes do not affect.
     newer: Option<ClusterCredentials>,
@@ -127,32 +128,57 @@ impl CredentialCopy {
         }
     }
 
+    /// Returns the overdue generation, if the copy lacks it.
+    pub fn missing_generation(&self) -> Option<u64> {
+        let overdue = self.lock_doubts().overdue_generation;
+        (overdue > self.generation()).then_some(overdue)
+    }
+
     /// Returns whether this copy or a peer's has shown what a generation has changed.
     pub fn has_seen(&self, generation: u64) -> bool {
         let newer = self.lock_doubts().newer.as_ref().map_or(0, |newer| newer.generation);
         generation <= newer.max(self.generation())
     }
 
-    /// Until the copy has this generation, serves only the access tokens that are unchanged in a
-    /// peer's copy of at least that generation: `newer`, or else that of an earlier call.
-    pub fn require_generation(&self, generation: u64, newer: Option<ClusterCredentials>) {
+    /// Records a peer's newer copy.
+    pub fn compare_with(&self, newer: ClusterCredentials) {
         let mut doubts = self.lock_doubts();
-        let was_behind = doubts.overdue_generation > self.generation();
-        let is_behind = generation > self.generation();
-        let has_news = newer.is_some() || generation != doubts.overdue_generation;
+        doubts.newer = Some(newer);
+        self.publish(doubts);
+    }
 
-        doubts.overdue_generation = generation;
-        let newest = newer.or(doubts.newer.take());
-        doubts.newer = newest.filter(|newer| is_behind && newer.generation >= generation);
+    /// Until the copy has this generation, serves only the access tokens that a peer's copy of that
+    /// generation has unchanged.
+    pub fn require_generation(&self, generation: u64) {
+        let mut doubts = self.lock_doubts();
+        let previous = doubts.overdue_generation;
+        let overdue = previous.max(generation);
+        let is_behind = overdue > self.generation();
 
-        if is_behind && !was_behind {
-            tracing::warn!("{BEHIND}; meanwhile it rejects the clients that the change may affect");
-        }
-        if has_news && (is_behind || was_behind) {
+        doubts.overdue_generation = overdue;
+        doubts.newer.take_if(|newer| !is_behind || newer.generation != overdue);
+        if is_behind && overdue != previous {
+            if previous <= self.generation() {
+                tracing::warn!("{BEHIND}; meanwhile it rejects the clients that may be affected");
+            }
             self.publish(doubts);
-            // Wake `write_changes`.
-            self.cluster.send_modify(|_| {});
+            self.wake_writer();
         }
+    }
+
+    /// Stops requiring a generation that the cluster does not have.
+    pub fn refute_generation(&self, generation: u64) {
+        let mut doubts = self.lock_doubts();
+        if doubts.overdue_generation == generation {
+            doubts.overdue_generation = 0;
+            doubts.newer = None;
+            self.publish(doubts);
+            self.wake_writer();
+        }
+    }
+
+    fn wake_writer(&self) {
+        self.cluster.send_modify(|_| {});
     }
 
     pub fn finish_start(&self) {
@@ -175,7 +201,9 @@ impl CredentialCopy {
         next.unavailable = if !doubts.has_started && (is_replicated || initial.is_some()) {
             Some(STARTING)
         } else if doubts.overdue_generation > cluster.generation {
-            if let Some(newer) = &doubts.newer {
+            if let Some(newer) = &doubts.newer
+                && newer.generation >= doubts.overdue_generation
+            {
                 let own = own.as_ref().map(|file| file.load().clone());
                 next.keep_unchanged(&next.rebuilt(newer, own.as_deref().as_slice()));
             }

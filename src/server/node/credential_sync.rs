@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use minicbor::bytes::{ByteArray, ByteVec};
 use minicbor::{Decode, Encode};
 use quorate_api::{
@@ -20,6 +21,7 @@ use quorate_api::{
     UnixMillis, write,
 };
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::cp_slot::CpSlot;
@@ -27,9 +29,7 @@ use super::credential_copy::CredentialCopy;
 use super::identity_store::IdentityStore;
 use super::security::PEER_ADVICE;
 use crate::cluster::{CredentialChangeResult, MembershipChange};
-use crate::credentials::{
-    ClusterCredentials, CredentialChange, CredentialRejection, TokenHash, plan,
-};
+use crate::credentials::{CredentialChange, CredentialRejection, TokenHash, plan};
 use crate::env::Env;
 use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcClients};
@@ -40,8 +40,10 @@ use crate::registry::{CommandFailure, CommandOptions};
 
 /// The time between two comparisons of the generations.
 const COMPARE_PERIOD: Duration = Duration::from_secs(1);
-/// The time for fetching a peer's copy, by which a node that is behind delays its reaction.
-const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time for which a node that is behind waits for a peer's copy, before it rejects all clients.
+const COPY_WAIT: Duration = Duration::from_millis(500);
+/// The time after which the peers are asked for their copies again.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a server has to confirm a change.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which a restarted node tries to catch up, before it serves with its copy.
@@ -56,7 +58,7 @@ const QUEUE_LEN_MAX: usize = 64;
 /// A question about a member's copy.
 #[derive(Clone, Copy, Default, Encode, Decode)]
 struct Inquiry {
-    /// The generation that the asking node has.
+    /// The generation that the asking node has, or of which it wants a copy.
     #[n(0)]
     generation: u64,
     /// True if the member should first wait until that generation is durable in its copy.
@@ -85,17 +87,9 @@ struct CopyReport {
     /// True if the member leads a cluster without credentials, and has none to give it.
     #[n(5)]
     leads_without_initial: bool,
-    /// The member's encoded copy, if the inquiry asked for it.
+    /// The member's encoded copy, if the inquiry wants one that the member has.
     #[n(6)]
     copy: Option<ByteVec>,
-}
-
-/// A generation that most peers have.
-#[derive(Default)]
-struct Expected {
-    generation: u64,
-    /// The node names of the peers that have reported at least this generation.
-    sources: Vec<String>,
 }
 
 /// The report of each member by its node name, or `None` if it has not responded.
@@ -154,7 +148,14 @@ impl CredentialSync {
             let sync = sync.clone();
             Some(async move { encode(&sync.report(inquiry).await) })
         });
-        tokio::join!(biased; serving, self.follow_log(), self.compare(), self.import_initial());
+        tokio::join!(
+            biased;
+            serving,
+            self.follow_log(),
+            self.compare(),
+            self.refute_false_reports(),
+            self.import_initial(),
+        );
     }
 
     /// Waits until the copy is good enough to serve clients.
@@ -202,8 +203,9 @@ impl CredentialSync {
     }
 
     /// Notices if this node lacks a generation that the other members had a period ago.
-    async fn compare(&self) {
-        let mut expected = Expected::default();
+    async fn compare(self: &Arc<Self>) {
+        let mut expected = 0;
+        let mut fetching = JoinSet::new();
         loop {
             // After a pause, the members get as long to respond as after a restart, and whatever
             // they have is overdue.
@@ -211,15 +213,24 @@ impl CredentialSync {
                 let asking = async {
                     loop {
                         match self.ask_generation(Instant::now() + COMPARE_PERIOD).await {
-                            Some(reported) => return reported,
+                            Some(generation) => return generation,
                             None => sleep(CATCH_UP_PAUSE).await,
                         }
                     }
                 };
                 expected = timeout(RESTART_TIMEOUT, asking).await.unwrap_or(expected);
             }
-            let newer = self.fetch_unseen(&expected).await;
-            self.copy.require_generation(expected.generation, newer);
+
+            // A peer's copy spares the clients whom the missing changes do not affect.
+            let wanted = self.copy.missing_generation().unwrap_or(0).max(expected);
+            let _finished = fetching.try_join_next();
+            if !self.copy.has_seen(wanted) {
+                if fetching.is_empty() {
+                    fetching.spawn(self.clone().fetch_copy(wanted));
+                }
+                let _ = timeout(COPY_WAIT, fetching.join_next()).await;
+            }
+            self.copy.require_generation(expected);
 
             // A change waits this long for a paused node, and then responds without it.
             if self.copy.generation() != 0 {
@@ -231,7 +242,7 @@ impl CredentialSync {
             let is_relevant =
                 self.copy.are_required() || self.has_heard_of_change.load(Ordering::Relaxed);
             if is_relevant && self.may_have_credentials() {
-                expected = self.ask_generation(next_at).await.unwrap_or(expected);
+                expected = self.ask_generation(next_at).await.unwrap_or(0);
             }
             sleep_until(next_at).await;
         }
@@ -239,34 +250,53 @@ impl CredentialSync {
 
     /// Returns the generation that more than half of the responding peers have, so that one faulty
     /// peer cannot stop this node. Returns `None` if there are peers, and none responds.
-    async fn ask_generation(&self, deadline: Instant) -> Option<Expected> {
+    async fn ask_generation(&self, deadline: Instant) -> Option<u64> {
         let inquiry = Inquiry { generation: self.copy.generation(), ..Inquiry::default() };
         let reports = self.ask_peers(inquiry, deadline).await;
         if reports.is_empty() {
-            return Some(Expected::default());
+            return Some(0);
         }
 
         let mut generations = Vec::from_iter(reports.values().flatten().map(|it| it.generation));
         generations.sort_unstable_by(|one, other| other.cmp(one));
-        let generation = *generations.get(generations.len() / 2)?;
-
-        let has_generation = |report: &CopyReport| report.generation >= generation;
-        let sources = reports.into_iter().filter(|(_, it)| it.as_ref().is_some_and(has_generation));
-        Some(Expected { generation, sources: sources.map(|(name, _)| name).collect() })
+        generations.get(generations.len() / 2).copied()
     }
 
-    /// Fetches a peer's copy, if this node does not know what a generation has changed.
-    async fn fetch_unseen(&self, expected: &Expected) -> Option<ClusterCredentials> {
-        if self.copy.has_seen(expected.generation) {
-            return None;
+    /// Fetches a copy of at least this generation, from the first peer that delivers one.
+    async fn fetch_copy(self: Arc<Self>, generation: u64) {
+        let inquiry = Inquiry { generation, wants_copy: true, ..Inquiry::default() };
+        let deadline = Instant::now() + FETCH_TIMEOUT;
+        let clients = self.connect_to_peers();
+        let mut reports = FuturesUnordered::new();
+        for client in clients.values() {
+            reports.push(ask(client, inquiry, deadline));
         }
 
-        // The choice is random, because the link to one peer may lose all large packets.
-        let source = &expected.sources[self.env.random() as usize % expected.sources.len()];
-        let client = self.connect_to_peers().remove(source)?;
-        let inquiry = Inquiry { wants_copy: true, ..Inquiry::default() };
-        let report = ask(&client, inquiry, Instant::now() + FETCH_TIMEOUT).await?;
-        v4::credentials::decode_copy(&report.copy?).ok()
+        while let Some(report) = reports.next().await {
+            if let Some(encoded) = report.and_then(|report| report.copy)
+                && let Ok(mut newer) = v4::credentials::decode_copy(&encoded)
+            {
+                // Whatever the peer claims, its copy must not stand in for later generations.
+                newer.generation = newer.generation.min(generation);
+                return self.copy.compare_with(newer);
+            }
+        }
+    }
+
+    /// Checks a missing generation with a quorum, so that a faulty peer cannot stop this node
+    /// permanently by reporting one that does not exist.
+    async fn refute_false_reports(&self) {
+        loop {
+            sleep(COMPARE_PERIOD).await;
+            if let Some(missing) = self.copy.missing_generation()
+                && let Ok(log) = self.log()
+                && let Ok(cluster) = log.read(Instant::now() + RESTART_TIMEOUT).await
+                && cluster.generation < missing
+            {
+                self.copy.adopt(cluster);
+                self.copy.refute_generation(missing);
+            }
+        }
     }
 
     /// Gives a cluster without credentials the initial ones.
@@ -322,6 +352,7 @@ impl CredentialSync {
             && self.copy.initial().tokens.is_empty()
             && self.cp.get().and_then(|cp| cp.working_leader())
                 == Some(self.identity.current().node);
+        let sends_copy = inquiry.wants_copy && self.copy.generation() >= inquiry.generation;
         CopyReport {
             leads_without_initial,
             generation: self.copy.generation(),
@@ -329,7 +360,7 @@ impl CredentialSync {
             is_peer_port_exposed: self.is_peer_port_exposed,
             started_at: self.started_at,
             last_uses,
-            copy: inquiry.wants_copy.then(|| self.copy.encode().into()),
+            copy: sends_copy.then(|| self.copy.encode().into()),
         }
     }
 

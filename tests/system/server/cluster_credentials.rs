@@ -296,6 +296,39 @@ fn a_server_that_misses_changes_serves_only_the_unchanged_access_tokens() {
 }
 
 #[test]
+fn a_server_that_has_heard_of_a_revocation_remembers_it_beside_an_outdated_peer() {
+    let cluster = Secured::with_initial_admin(unstarted(5));
+    let leaked = cluster.create("team --write team/");
+    cluster.lead_from_first();
+
+    let status: Value = serde_json::from_slice(&cluster.run("cluster --json").stdout).unwrap();
+    let [fourth, fifth] = ["node-4", "node-5"].map(|name| {
+        let mut nodes = status["nodes"].as_array().unwrap().iter();
+        nodes.find(|node| node["name"] == name).unwrap()["id"].to_string()
+    });
+    let set_links = |at: usize, link: &Value| {
+        let faults = json!({ "peers": { &fourth: link, &fifth: link } }).to_string();
+        let mut socket = cluster.send(at, &cluster.admin, "PUT /v1/faults", &faults).unwrap();
+        assert_eq!(read_status(&mut socket), 200);
+    };
+
+    // The last two servers lose the leader, and their other links become slow.
+    let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
+    let slow = json!({ "incoming": { "delay_ms": 300 }, "outgoing": { "delay_ms": 300 } });
+    set_links(0, &cut);
+    (1..3).for_each(|at| set_links(at, &slow));
+
+    cluster.run("credential revoke team");
+    until("the revoked access token is rejected", || cluster.status(4, &leaked, AP) != 200);
+    until("the admin is served", || cluster.status(4, &cluster.admin, AP) == 200);
+
+    (1..3).for_each(|at| set_links(at, &cut));
+    std::thread::sleep(Duration::from_secs(4));
+    assert_ne!(cluster.status(4, &leaked, AP), 200);
+    assert_eq!(cluster.status(4, &cluster.admin, AP), 200);
+}
+
+#[test]
 fn the_first_credential_closes_all_servers_and_needs_all_of_them_and_a_closed_peer_port() {
     let mut cluster = Secured { nodes: Nodes::start(3, &[]), admin: "none".to_owned() };
     cluster.lead_from_first();
