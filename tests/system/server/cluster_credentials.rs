@@ -302,30 +302,32 @@ fn a_server_that_has_heard_of_a_revocation_remembers_it_beside_an_outdated_peer(
     cluster.lead_from_first();
 
     let status: Value = serde_json::from_slice(&cluster.run("cluster --json").stdout).unwrap();
-    let [fourth, fifth] = ["node-4", "node-5"].map(|name| {
-        let mut nodes = status["nodes"].as_array().unwrap().iter();
-        nodes.find(|node| node["name"] == name).unwrap()["id"].to_string()
-    });
-    let set_links = |at: usize, link: &Value| {
-        let faults = json!({ "peers": { &fourth: link, &fifth: link } }).to_string();
-        let mut socket = cluster.send(at, &cluster.admin, "PUT /v1/faults", &faults).unwrap();
-        assert_eq!(read_status(&mut socket), 200);
+    let nodes = status["nodes"].as_array().unwrap();
+    let set_links = |at: usize, links: &[(&str, &Value)]| {
+        let mut faults = json!({});
+        for (name, link) in links {
+            let node = nodes.iter().find(|node| node["name"] == *name).unwrap();
+            faults["peers"][node["id"].to_string()] = (*link).clone();
+        }
+        let socket = cluster.send(at, &cluster.admin, "PUT /v1/faults", &faults.to_string());
+        assert_eq!(read_status(&mut socket.unwrap()), 200);
     };
 
-    // The last two servers lose the leader, and their other links become slow.
+    // The fifth server reaches the fourth, and slowly the two current followers. These lose two
+    // links each, like the leader, so that none of them takes over.
     let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
     let slow = json!({ "incoming": { "delay_ms": 300 }, "outgoing": { "delay_ms": 300 } });
-    set_links(0, &cut);
-    (1..3).for_each(|at| set_links(at, &slow));
+    set_links(0, &[("node-4", &cut), ("node-5", &cut)]);
+    set_links(1, &[("node-3", &cut), ("node-4", &cut), ("node-5", &slow)]);
+    set_links(2, &[("node-4", &cut), ("node-5", &slow)]);
 
     cluster.run("credential revoke team");
-    until("the revoked access token is rejected", || cluster.status(4, &leaked, AP) != 200);
+    until("the revocation is noticed", || cluster.status(4, &leaked, AP) == 503);
     until("the admin is served", || cluster.status(4, &cluster.admin, AP) == 200);
 
-    (1..3).for_each(|at| set_links(at, &cut));
+    (1..3).for_each(|at| set_links(at, &[("node-4", &cut), ("node-5", &cut)]));
     std::thread::sleep(Duration::from_secs(4));
-    assert_ne!(cluster.status(4, &leaked, AP), 200);
-    assert_eq!(cluster.status(4, &cluster.admin, AP), 200);
+    assert_eq!([&leaked, &cluster.admin].map(|token| cluster.status(4, token, AP)), [503, 200]);
 }
 
 #[test]
