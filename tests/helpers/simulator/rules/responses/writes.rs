@@ -287,8 +287,9 @@ fn claimed_outcomes(write: &SentWrite, response: &Response) -> anyhow::Result<Ve
 fn may_be_retried(action: &Action, fenced: Option<&LeaseId>) -> bool {
     match action {
         Action::Unregister { token, .. } | Action::Leave { token, .. } => token.is_some(),
-        Action::CreateLease { lease, .. } => lease.is_none(),
-        Action::Register { lease: Some(lease), condition: Condition::Free, .. }
+        Action::CreateLease { lease: None, .. } => true,
+        Action::CreateLease { lease: Some(lease), .. }
+        | Action::Register { lease: Some(lease), condition: Condition::Free, .. }
         | Action::Join { lease: Some(lease), .. }
         | Action::RevokeLease { lease, .. } => fenced == Some(lease),
         Action::Register { .. } | Action::Join { .. } => false,
