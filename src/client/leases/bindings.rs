@@ -24,6 +24,8 @@ use crate::event::ClientEvent;
 const PREVIOUS_LEASES_MAX: usize = 64;
 /// The number of entries with abandoned attempts that a client remembers.
 const ABANDONED_MAX: usize = 10_000;
+/// The number of deleted grants that a client remembers.
+const DELETED_MAX: usize = 10_000;
 
 /// The entries bound to one lease and its replacements.
 ///
@@ -63,6 +65,9 @@ pub(super) struct Bindings {
     strays: BTreeMap<Holder, BTreeSet<Token>>,
     /// The entries for which an abandoned attempt may still make a grant, oldest first.
     abandoned: VecDeque<Holder>,
+    /// `ap`: the grants that this client has deleted, oldest first. A deletion is lost if its
+    /// server fails before it has replicated it.
+    deleted: VecDeque<Token>,
 
     /// The losses that the application has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
@@ -98,6 +103,7 @@ impl Bindings {
             previous_leases: VecDeque::new(),
             strays: BTreeMap::new(),
             abandoned: VecDeque::new(),
+            deleted: VecDeque::new(),
             losses: BTreeMap::new(),
             seen_conflicts: Vec::new(),
             events: Vec::new(),
@@ -145,7 +151,9 @@ impl Bindings {
 
     /// Forgets an entry that is to remain on the servers.
     pub fn forget(&mut self, holder: &Holder) {
-        self.release(holder);
+        if let Some(state) = self.release(holder) {
+            self.deleted.retain(|deleted| *deleted != state.token);
+        }
         self.abandoned.retain(|abandoned| abandoned != holder);
     }
 
@@ -398,12 +406,13 @@ impl Bindings {
         let Some(reported) = self.reported_meta.take() else { return false };
         let digests = DigestPair { server: reported, client: self.meta_digest };
         let is_checked = self.checked_meta == Some(digests);
-        let may_need_repair = !self.tokens.is_empty() || !self.abandoned.is_empty();
+        let may_need_repair =
+            !self.tokens.is_empty() || !self.abandoned.is_empty() || !self.deleted.is_empty();
         digests.server != digests.client && !is_checked && may_need_repair
     }
 
     /// Compares all entries that a server lists for the lease with what was last written.
-    /// Returns those whose metadata is outdated, and those that are [unwanted](Self::is_unwanted).
+    /// Returns those whose metadata is outdated, and those that [must go](Self::must_delete).
     pub fn compare_meta(&mut self, listed: &[Entry]) -> Vec<Entry> {
         let mut outdated = Vec::new();
         for entry in listed {
@@ -420,7 +429,7 @@ impl Bindings {
                 // A join has no condition, so it could bring back a member that must not rejoin.
                 Some(Action::Join { .. }) if !self.members_rejoin => {}
                 Some(_) => outdated.push(entry.clone()),
-                None if self.is_unwanted(&entry.holder) => outdated.push(entry.clone()),
+                None if self.must_delete(entry) => outdated.push(entry.clone()),
                 None => {}
             }
         }
@@ -472,6 +481,23 @@ impl Bindings {
 
 /// Strays, which the repair deletes.
 impl Bindings {
+    /// Records the deletion of a grant, so that it is repeated if a server still lists the grant.
+    pub fn add_deleted(&mut self, token: Token) {
+        // The last comparison may have passed over this grant.
+        self.checked_meta = None;
+
+        if self.deleted.len() == DELETED_MAX {
+            self.deleted.pop_front();
+        }
+        self.deleted.push_back(token);
+    }
+
+    /// Returns whether a listed grant is from an abandoned attempt, or has survived its deletion.
+    pub fn must_delete(&self, grant: &Entry) -> bool {
+        let is_bound = self.entries.contains_key(&grant.holder);
+        self.is_unwanted(&grant.holder) || (!is_bound && self.deleted.contains(&grant.token))
+    }
+
     pub fn add_stray(&mut self, holder: Holder, token: Token) {
         self.strays.entry(holder).or_default().insert(token);
     }

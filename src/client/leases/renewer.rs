@@ -256,6 +256,10 @@ impl LeaseRenewer {
         holder: &Holder,
         token: Token,
     ) -> Result<DeleteOutcome, Error> {
+        if self.client.mode() == Mode::Ap {
+            self.bindings().add_deleted(token);
+        }
+
         let token = Some(token);
         let action = match holder.clone() {
             Holder::Owner(name, _) => Action::Unregister { name, token },

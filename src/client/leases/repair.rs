@@ -6,7 +6,8 @@
 //! - A *missing* entry, for example of a lease that was replaced, is bound again.
 //! - A *stray*, which is a grant that nobody uses but that may still exist, is deleted.
 //! - Outdated metadata, whose last update was lost with an `ap` server, is written again.
-//! - A grant that `ap` has made for an abandoned attempt, and that nobody holds, is deleted.
+//! - An `ap` grant that nobody holds is deleted, if an abandoned attempt has made it, or if its
+//!   deletion was lost with a server.
 //!
 //! Each repair locks its entry, so that it cannot overtake a newer write of the application. A
 //! repair also yields to a *later twin*: another process that has since joined as the same member.
@@ -201,7 +202,7 @@ impl LeaseRenewer {
     /// Repeats the application's last write of an entry, or its release.
     async fn write_again(&self, entry: Entry, lease: &OwnLease) -> Result<(), Error> {
         let _guard = self.locks.lock(&entry.holder).await;
-        if self.bindings().is_unwanted(&entry.holder) {
+        if self.bindings().must_delete(&entry) {
             return self.delete_late_grant(&entry).await;
         }
         if self.has_later_twin(&entry.holder, &lease.id).await? {
@@ -223,7 +224,7 @@ impl LeaseRenewer {
         Ok(())
     }
 
-    /// Deletes a grant of an abandoned attempt. The caller has locked the entry.
+    /// Deletes a listed grant that nobody holds. The caller has locked the entry.
     async fn delete_late_grant(&self, entry: &Entry) -> Result<(), Error> {
         // The deletion would also hit the grant of a twin, which is not this lease's to delete
         // (protocol A7).

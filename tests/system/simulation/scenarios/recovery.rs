@@ -432,6 +432,28 @@ fn h11_the_registry_ends_with_the_last_metadata_of_a_holder_that_has_failed_over
 }
 
 #[test]
+fn h12_a_release_that_is_lost_with_its_server_is_repeated() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let client = client(&nodes, &[nodes.url(1), nodes.url(2)]);
+        let lease = client.lease(LONG_TTL).await.unwrap();
+        let member = lease.join("web", "a", "{}").await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+
+        // Only the first server hears of the release.
+        nodes.isolate(1);
+        nodes.machine(2).set_paused(true);
+        lease.release(&member).await.unwrap();
+        nodes.kill(1);
+        nodes.machine(2).set_paused(false);
+
+        sleep(Duration::from_secs(15)).await;
+        assert!(lease.is_held());
+        assert_eq!(client.membership("web", "a").await, Ok(None));
+    });
+}
+
+#[test]
 fn h11_the_metadata_of_a_second_grant_from_an_abandoned_join_is_overwritten() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
