@@ -269,6 +269,16 @@ class ApTest(LateWritesTest):
         self.assertEqual([*self.other.names(self.name)], [kept])
         self.assertEqual(set(self.relay.epochs("PUT")), {None})
 
+    def test_a_release_that_is_lost_with_its_server_is_repeated(self):
+        lease = self.own.lease(LONG)
+        member = self.join(lease, "up")
+        self.relay.hold_next("DELETE", responds(200, '{"ended":"now"}', "quorate-revision: 1\r\n"))
+        self.assertTrue(lease.release(member))
+        self.assertEqual(self.states(), ["up"])
+
+        self.keep_alive(lease)
+        self.assertEqual(self.states(), [])
+
     def test_only_the_lease_s_own_grants_of_abandoned_attempts_are_deleted(self):
         lease = self.own.lease(LONG)
         self.relay.hold_next("PUT")

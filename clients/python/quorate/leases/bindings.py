@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import threading
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -24,6 +25,8 @@ from .losses import entry_lost
 
 #: Maximum number of loss reasons that a lease remembers. Older losses get a generic reason.
 LOSSES_MAX = 1000
+#: Maximum number of deleted grants that a lease remembers.
+DELETED_MAX = 10_000
 
 
 @dataclass(eq=False)
@@ -89,6 +92,9 @@ class Bindings:
         self.writing: list[str] = []
         #: Abandoned grants that could not be deleted yet, with their paths.
         self.orphans: dict[Orphan, str] = {}
+        #: The `ap` grants that the client has deleted. A deletion is lost if its server fails
+        #: before it has replicated it.
+        self.deleted: deque[Token] = deque(maxlen=DELETED_MAX)
         self._losses: dict[Token, LeaseLost] = {}
 
     def get(self, path: str) -> Binding | None:
@@ -155,6 +161,12 @@ class Bindings:
         if server_digest is None or server_digest == self.meta_digest:
             return True
         return Digests(server_digest, self.meta_digest) == self.checked_meta
+
+    def add_deleted(self, tokens: list[Token]) -> None:
+        """Records the deletion of grants, so that it is repeated if a server still lists them."""
+        self.deleted.extend(tokens)
+        # The last check may have passed over these grants.
+        self.checked_meta = Digests(0, 0)
 
     def pending(self) -> list[Binding]:
         """Returns the bindings whose entry is missing or has outdated metadata."""

@@ -211,7 +211,10 @@ def _delete_in_ap(
     path = entry_path(entry)
     broadcast = Broadcast(lease.client, deadline)
     if not broadcast.has_twin(path, entry, lease.ids()):
-        return broadcast.end(path, entry.token, list(binding.tokens) if binding else [])
+        former = list(binding.tokens) if binding else []
+        with lease.lock:
+            lease.bindings.add_deleted([entry.token, *former])
+        return broadcast.end(path, entry.token, former)
 
     # Deleting by fencing token would also delete the twin's grant. Replace the lease instead, and
     # let our grant expire with the former lease.

@@ -6,8 +6,9 @@ A binding needs repair in two cases:
   the write. The entry is written again. If another owner has the name by then, the name is lost.
 - Its entry is *outdated*: the registry has other metadata than the application's last write.
 
-In `ap`, a server may also apply an abandoned attempt after the application has released the entry.
-The result is a *stray* grant, which has no binding, and which the repair deletes.
+In `ap`, a server may also apply an abandoned attempt after the application has released the entry,
+or fail before it has replicated a release. The result is a *stray* grant, which has no binding, and
+which the repair deletes.
 
 A repair runs without the lease's lock, while the application may release or change the entry, and
 the renewer may replace the lease. So each repair belongs to one `lease_id`, and checks the binding
@@ -223,7 +224,7 @@ def check_entries(lease: LeaseState, lease_id: str) -> list[Binding]:
             elif path in lease.bindings.writing:
                 # The grant becomes a stray one if this write fails.
                 is_settled = False
-            elif path in lease.fences[lease_id].abandoned:
+            elif path in lease.fences[lease_id].abandoned or entry.token in lease.bindings.deleted:
                 ending.delete_stray(lease, entry)
                 is_settled = False
 
