@@ -113,6 +113,8 @@ pub struct Peer {
     timeouts: u32,
     /// The node that relays messages to the peer. `None` if they are sent directly.
     via: Option<NodeId>,
+    /// The time until which requests may be relayed although the peer responds to pings directly.
+    detour_until_ms: u64,
 }
 
 /// A peer's response to [`PeerContacts::ask_applied`].
@@ -384,7 +386,7 @@ impl PeerContacts {
 /// Changes of liveness (protocol A1), and whether this node is sure (protocol A15).
 impl PeerContacts {
     /// Brings the liveness of each peer up to date with the heartbeats. Returns the peers that have
-    /// gone down, come back or restarted.
+    /// gone down, come back or restarted, beginning with those that need no relay.
     pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, peer) in &mut self.peers {
@@ -415,6 +417,9 @@ impl PeerContacts {
         if !changed.is_empty() {
             self.peers.values_mut().for_each(|peer| peer.report = None);
         }
+
+        // The first pull fetches nearly everything, and is much slower through a relay.
+        changed.sort_by_key(|node| !self.peers[node].responds_directly(now));
         changed
     }
 

@@ -74,7 +74,7 @@ impl PushSender<'_> {
         peer.window.on_pushed(is_full, self.now);
 
         for operations in batches {
-            self.contacts.post_by_any_route(node, Message::Push { operations }, effects);
+            self.contacts.post_by_any_route(node, Message::Push { operations }, self.now, effects);
         }
     }
 
@@ -130,7 +130,7 @@ impl PushSender<'_> {
         let is_late = |peer: &Peer| peer.push_due_ms.is_some_and(|due_ms| due_ms <= self.now.ms);
         let late = self.contacts.peers.iter().filter(|(_, peer)| is_late(peer));
         for node in late.map(|(node, _)| *node).collect::<Vec<_>>() {
-            self.contacts.note_timeout(node);
+            self.contacts.note_timeout(node, self.now);
             self.resume(node, effects);
         }
     }

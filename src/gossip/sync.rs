@@ -405,7 +405,7 @@ impl SyncHandler<'_> {
         pull.due_ms = self.now.ms + self.contacts.response_timeout_ms(from);
         let version = self.replica.map.version.clone();
         let message = Message::Pull { id: pull.id, version, part: pull.part.clone() };
-        self.contacts.post_by_any_route(from, message, effects);
+        self.contacts.post_by_any_route(from, message, self.now, effects);
         self.exchange.pull = Some(pull);
     }
 
@@ -413,7 +413,7 @@ impl SyncHandler<'_> {
     fn retry_late_pull(&mut self, effects: &mut Effects) {
         let is_late = |pull: &mut Pull| self.now.ms >= pull.due_ms && !pull.is_merging();
         let Some(mut pull) = self.exchange.pull.take_if(is_late) else { return };
-        self.contacts.note_timeout(pull.from);
+        self.contacts.note_timeout(pull.from, self.now);
 
         // The id stays the same, so a response that is merely slow still counts.
         pull.timeouts += 1;

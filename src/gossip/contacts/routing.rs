@@ -5,12 +5,14 @@
 //! pong mentions node 2 (see `pings.rs`), or when a message from node 2 arrives through node 3.
 //!
 //! After a timeout, node 1 forgets the route. It sends the next request both directly and through a
-//! few random relays, and keeps the route by which the response arrives.
+//! few random relays, and keeps the route by which the response arrives. It does so even if pongs
+//! arrive directly, because a link can lose only large packets, but then only for a few seconds.
 
 use quorate_api::NodeId;
 use rand::RngExt;
 
 use super::{Liveness, PeerContacts};
+use crate::clock::Now;
 use crate::effects::{Effect, Effects};
 use crate::message::{Message, Relay};
 
@@ -22,6 +24,8 @@ const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
 const DOUBLINGS_MAX: u32 = 3;
 /// Maximum number of nodes that are asked in parallel to relay a message.
 const RELAYS_MAX: usize = 3;
+/// After a timeout, requests may avoid a link that carries pongs for this long.
+const DETOUR_MS: u64 = 5_000;
 
 impl PeerContacts {
     /// Returns the effect that sends a message, either directly or through a relay node.
@@ -36,15 +40,24 @@ impl PeerContacts {
         Effect::Send { to: via, relay: Some(Relay { from: self.me.node, to }), message }
     }
 
-    /// Sends a message. If the last request to the peer timed out, also sends copies through some
-    /// relay nodes. The response reveals which route works.
+    /// Sends a request. If the last one to the peer timed out, also sends copies through some relay
+    /// nodes. The response reveals which route works.
     pub(crate) fn post_by_any_route(
         &mut self,
         to: NodeId,
         message: Message,
+        now: Now,
         effects: &mut Effects,
     ) {
-        if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+
+        // A relayed response sets the route just before the next request is sent. A long pull or a
+        // stream of pushes would therefore keep its relay forever, whatever the pongs show.
+        if peer.responds_directly(now) && now.ms >= peer.detour_until_ms {
+            peer.via = None;
+        }
+
+        if peer.timeouts > 0 {
             for via in self.choose_relays(to) {
                 effects.push(self.post_via(via, to, message.clone()));
             }
@@ -94,11 +107,12 @@ impl PeerContacts {
     }
 
     /// Records that a response timed out. The peer may be reachable only through other nodes.
-    pub(crate) fn note_timeout(&mut self, node: NodeId) {
+    pub(crate) fn note_timeout(&mut self, node: NodeId, now: Now) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.timeouts += 1;
             peer.window.on_timeout();
             peer.via = None;
+            peer.detour_until_ms = now.ms + DETOUR_MS;
         }
     }
 }

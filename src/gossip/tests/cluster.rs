@@ -128,6 +128,8 @@ pub struct TestCluster {
     began_ms: BTreeMap<NodeId, u64>,
     /// The number of messages that were sent, and their bytes.
     pub sent: (usize, usize),
+    /// The number of messages that were sent to or by a relay.
+    pub relayed: usize,
     /// The nodes that have asked a peer what it has applied.
     pub askers: BTreeSet<NodeId>,
     /// The number of processes started so far, which is also the id of the latest incarnation.
@@ -175,6 +177,7 @@ impl TestCluster {
             blocked: Vec::new(),
             began_ms: BTreeMap::new(),
             sent: (0, 0),
+            relayed: 0,
             askers: BTreeSet::new(),
             incarnations: 0,
             skew_ms: BTreeMap::new(),
@@ -352,6 +355,7 @@ impl TestCluster {
     fn send(&mut self, from: NodeId, to: NodeId, envelope: Envelope) {
         // Tests observe what a node tries to send, whether or not the message arrives.
         let is_own_message = envelope.relay.is_none_or(|relay| relay.from == from);
+        self.relayed += usize::from(envelope.relay.is_some());
         match envelope.message {
             Message::Pull { id, .. } => {
                 self.pulls.insert((from, to), id);

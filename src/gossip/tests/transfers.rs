@@ -149,6 +149,51 @@ fn a_backlog_on_a_thin_link_does_not_hold_up_the_heartbeats() {
     finish(&mut begin(Transfer::Backlog, LinkSpeed { round_trip_ms: 140, bytes_per_ms: 900 }));
 }
 
+/// Returns three distant nodes that have 1,500 operations, each of which is a batch of a pull.
+fn distant_nodes() -> TestCluster {
+    let config = SimConfig { page_bytes: 1, delay_ms_max: 1, ..SimConfig::default() };
+    let mut cluster = TestCluster::new(1, 3, config);
+    (0..1_500).for_each(|number| _ = granted(cluster.register(1, &format!("n{number}"), "o")));
+    cluster.run_until_all_have_caught_up();
+    cluster.speed = Some(LinkSpeed { round_trip_ms: 150, bytes_per_ms: 100_000 });
+    cluster.run(6_000);
+    cluster
+}
+
+/// Each response causes the next request, so no pong comes between the two to reset the route.
+#[test]
+fn a_stream_of_pushes_leaves_its_relay_once_the_direct_link_works() {
+    let mut cluster = distant_nodes();
+    let count_relayed = |cluster: &mut TestCluster, seconds: u64| {
+        cluster.relayed = 0;
+        for _ in 0..20 * seconds {
+            granted(cluster.register(1, &format!("at-{}", cluster.now_ms), "o"));
+            cluster.run(50);
+        }
+        cluster.relayed
+    };
+
+    cluster.partition_with_bridge(3, &[&[1], &[2]]);
+    assert!(count_relayed(&mut cluster, 8) > 0);
+
+    cluster.heal();
+    count_relayed(&mut cluster, 1);
+    assert_eq!(count_relayed(&mut cluster, 2), 0);
+}
+
+#[test]
+fn a_restarted_node_fetches_the_state_over_the_link_that_needs_no_relay() {
+    for (bridge, behind_it) in [(3, 1), (1, 3)] {
+        let mut cluster = distant_nodes();
+        cluster.partition_with_bridge(bridge, &[&[behind_it], &[2]]);
+        cluster.restart(2);
+
+        // A full window has 16 of the batches.
+        let round_trips = finish(&mut cluster) / 150;
+        assert!(round_trips < 120, "{round_trips} with node {bridge} as the bridge");
+    }
+}
+
 #[test]
 fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_s() {
     for (round_trip_ms, timeouts_ms) in
@@ -160,7 +205,7 @@ fn a_timeout_is_500_ms_or_two_round_trips_and_doubles_with_each_attempt_up_to_4_
 
         for timeout_ms in timeouts_ms {
             assert_eq!(contacts.response_timeout_ms(2), timeout_ms);
-            contacts.note_timeout(2);
+            contacts.note_timeout(2, Now::from_ms(0, 0));
         }
 
         contacts.note_response(2);
