@@ -48,6 +48,7 @@ impl Truth {
             disk_works
                 && !health.has_blocked_connection
                 && health.name_servers == NameServers::Working
+                && !health.has_blocking_lookup
         };
         servers.iter().all(|one| {
             servers.iter().all(|other| self.are_linked(*one, *other))

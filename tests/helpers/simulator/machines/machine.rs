@@ -93,6 +93,8 @@ pub struct Health {
     /// The number of connections that a fault has reset at this machine.
     pub resets: u32,
     pub name_servers: NameServers,
+    /// True while a lookup keeps the process from dialling. It can outlast the name servers' fault.
+    pub has_blocking_lookup: bool,
     pub drift_ppm: i64,
 }
 
@@ -189,6 +191,7 @@ impl Machine {
         let network = lock(&self.0.network);
         let has_blocked_connection = network.blocked.contains_key(&self.ip());
         let name_servers = network.name_servers;
+        let blocking_lookups = network.blocking_lookups.get(&self.ip()).copied().unwrap_or(0);
         drop(network);
         Health {
             runs: self.is_running(),
@@ -200,6 +203,7 @@ impl Machine {
             has_blocked_connection,
             resets,
             name_servers,
+            has_blocking_lookup: blocking_lookups > 0,
             drift_ppm: lock(&self.0.clock).drift_ppm,
         }
     }

@@ -171,6 +171,9 @@ pub struct Network {
     /// The address of each machine, by its host name.
     pub hosts: BTreeMap<String, IpAddr>,
     pub name_servers: NameServers,
+    /// The number of lookups at each machine that wait for a silent name server, and without which
+    /// their process knows no address of a host.
+    pub blocking_lookups: BTreeMap<IpAddr, usize>,
     /// Machines that neither send nor receive packets.
     pub silent: BTreeSet<IpAddr>,
     /// The connection of each machine whose packets are all dropped, if any.
@@ -184,7 +187,7 @@ pub struct Network {
     chosen_ports: u16,
     timers: BTreeSet<(u64, Timer)>,
     random: Random,
-    trace: Trace,
+    pub(super) trace: Trace,
 }
 
 /// The interface for the stepper and for fault injection.
@@ -200,6 +203,7 @@ impl Network {
             dns: BTreeMap::new(),
             hosts: BTreeMap::new(),
             name_servers: NameServers::default(),
+            blocking_lookups: BTreeMap::new(),
             silent: Default::default(),
             blocked: BTreeMap::new(),
             request_faults: BTreeMap::new(),

@@ -117,13 +117,38 @@ impl NameService for Sockets {
             NameServers::Failing => (0, false),
         };
         let sockets = self.clone();
+        let blocking = host.known().is_empty().then(|| BlockingLookup::begin(self.clone()));
         tokio::spawn(async move {
             sleep(Duration::from_secs(seconds)).await;
+            drop(blocking);
             host.end_lookup(match succeeds {
                 true => sockets.look_up(&host.name),
                 false => Err(io::Error::other("temporary failure in name resolution")),
             });
         });
+    }
+}
+
+/// A lookup that counts in [`Network::blocking_lookups`] until it or its process ends.
+struct BlockingLookup(Sockets);
+
+impl BlockingLookup {
+    fn begin(sockets: Sockets) -> Self {
+        let lookup = Self(sockets);
+        lookup.change_count(|count| *count += 1);
+        lookup
+    }
+
+    fn change_count(&self, change: fn(&mut usize)) {
+        let mut network = lock(&self.0.network);
+        change(network.blocking_lookups.entry(self.0.ip).or_default());
+        network.trace.mark_change();
+    }
+}
+
+impl Drop for BlockingLookup {
+    fn drop(&mut self) {
+        self.change_count(|count| *count -= 1);
     }
 }
 
