@@ -34,7 +34,8 @@ pub(crate) enum RegistryCommand {
         /// The owner, such as its address or process id
         #[arg(long)]
         owner: Owner,
-        /// A JSON object to store with the name [default: this owner's current metadata, or {}]
+        /// A JSON object to store with the name [default: this owner's current metadata; with
+        /// --ttl, {}]
         #[arg(long, value_name = "JSON")]
         meta: Option<Meta>,
         #[command(flatten)]
