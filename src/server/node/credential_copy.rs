@@ -193,9 +193,9 @@ impl CredentialCopy {
         let CredentialFiles { own, initial } = &self.files;
         let is_replicated = cluster.generation != 0;
 
-        let sources = [own.as_ref(), if is_replicated { None } else { initial.as_ref() }];
-        let files = Vec::from_iter(sources.into_iter().flatten().map(|file| file.load().clone()));
-        let files = Vec::from_iter(files.iter().map(Arc::as_ref));
+        let [own, initial] = [own, initial].map(|file| Some(file.as_ref()?.load().clone()));
+        let sources = [own.as_deref(), if is_replicated { None } else { initial.as_deref() }];
+        let files = Vec::from_iter(sources.into_iter().flatten());
         let mut next = self.current.load().rebuilt(&cluster, &files);
 
         next.unavailable = if !doubts.has_started && (is_replicated || initial.is_some()) {
@@ -204,7 +204,6 @@ impl CredentialCopy {
             if let Some(newer) = &doubts.newer
                 && newer.generation >= doubts.overdue_generation
             {
-                let own = own.as_ref().map(|file| file.load().clone());
                 next.keep_unchanged(&next.rebuilt(newer, own.as_deref().as_slice()));
             }
             Some(BEHIND)

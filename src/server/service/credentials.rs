@@ -163,49 +163,42 @@ impl Credentials {
         &self,
         token: impl FnOnce() -> Option<&'t [u8]>,
     ) -> Result<Principal, TokenError> {
-        if !self.are_required && self.unavailable.is_none() {
+        if self.admits_anybody() {
             return Ok(Principal::anybody());
         }
 
-        let token = token();
+        let now = self.now();
+        let caller = self.find(token().map(TokenHash::of).as_ref(), now)?;
+        caller.record_use(now);
+        Ok(caller.clone())
+    }
+
+    /// Returns whether a client would be authenticated as before.
+    pub fn still_accepts(&self, caller: &Principal) -> bool {
+        self.admits_anybody()
+            || self.find(caller.token(), self.now()).is_ok_and(|known| known.has_terms_of(caller))
+    }
+
+    fn admits_anybody(&self) -> bool {
+        !self.are_required && self.unavailable.is_none()
+    }
+
+    /// Returns the principal of an access token, if this server can tell that it is valid now.
+    fn find(&self, hash: Option<&TokenHash>, now: UnixMillis) -> Result<&Principal, TokenError> {
         if let Some(reason) = self.unavailable
-            && !token.is_some_and(|token| self.unchanged.contains(&TokenHash::of(token)))
+            && !hash.is_some_and(|hash| self.unchanged.contains(hash))
         {
             return Err(TokenError::Unavailable(reason));
         }
         if self.was_paused() {
             return Err(TokenError::Unavailable(PAUSED));
         }
-        self.find(token.ok_or(TokenError::Unknown)?).cloned()
-    }
 
-    /// Returns the principal of an access token, and records the token's use.
-    fn find(&self, token: &[u8]) -> Result<&Principal, TokenError> {
-        let caller = self.tokens.get(&TokenHash::of(token)).ok_or(TokenError::Unknown)?;
-
-        let now = self.now();
+        let caller = hash.and_then(|hash| self.tokens.get(hash)).ok_or(TokenError::Unknown)?;
         if caller.expires_at().is_some_and(|at| at <= now) {
             return Err(TokenError::Expired);
         }
-        caller.record_use(now);
         Ok(caller)
-    }
-
-    /// Returns whether a client would be authenticated as before.
-    pub fn still_accepts(&self, caller: &Principal) -> bool {
-        if self.unavailable.is_some() {
-            if !caller.token().is_some_and(|hash| self.unchanged.contains(hash)) {
-                return false;
-            }
-        } else if !self.are_required {
-            return true;
-        }
-
-        let Some(known) = caller.token().and_then(|hash| self.tokens.get(hash)) else {
-            return false;
-        };
-        let has_expired = known.expires_at().is_some_and(|at| at <= self.now());
-        known.has_terms_of(caller) && !has_expired && !self.was_paused()
     }
 
     /// Returns the latest use of each access token that this server has seen since its start.
@@ -363,17 +356,12 @@ mod tests {
         let file = format!("# who may come in\n\n{}\n  {}\n", team.line, other.line);
         assert!(!file.contains(&team.token));
         let credentials = Credentials::parse(&file).unwrap();
-        let found = credentials.find(team.token.as_bytes()).unwrap();
+        let find = |token: &str| credentials.authenticate(|| Some(token.as_bytes()));
+        let found = find(&team.token).unwrap();
         assert_eq!(found.name().unwrap().as_str(), "team");
         assert!(found.check_write("team/x").is_ok() && found.check_write("x").is_err());
-        assert_eq!(
-            credentials.find(other.token.as_bytes()).unwrap().name().unwrap().as_str(),
-            "other"
-        );
-        assert!(
-            credentials.find(b"").is_err()
-                && credentials.find(&team.token.as_bytes()[1..]).is_err()
-        );
+        assert_eq!(find(&other.token).unwrap().name().unwrap().as_str(), "other");
+        assert!(find("").is_err() && find(&team.token[1..]).is_err());
         assert_ne!(
             create_credential(&rights("team", "")).token,
             create_credential(&rights("team", "")).token
@@ -394,18 +382,19 @@ mod tests {
     fn t16_a_request_that_a_pause_has_interrupted_is_no_longer_accepted() {
         let team = create_credential(&rights("team", "team/"));
         let credentials = Credentials::parse(&team.line).unwrap();
-        let caller = credentials.find(team.token.as_bytes()).unwrap();
-        assert!(credentials.still_accepts(caller));
+        let caller = credentials.authenticate(|| Some(team.token.as_bytes())).unwrap();
+        assert!(credentials.still_accepts(&caller));
 
         credentials.trusted_until_ms.store(0, Ordering::Relaxed);
-        assert!(!credentials.still_accepts(caller));
+        assert!(!credentials.still_accepts(&caller));
     }
 
     #[test]
     fn a_rejection_names_the_star_in_a_prefix() {
         let team = create_credential(&rights("team", "team/*"));
         let credentials = Credentials::parse(&team.line).unwrap();
-        let error = credentials.find(team.token.as_bytes()).unwrap().check_write("team/a");
+        let error =
+            credentials.authenticate(|| Some(team.token.as_bytes())).unwrap().check_write("team/a");
         assert!(error.unwrap_err().to_string().contains("remove the star"));
     }
 
