@@ -278,6 +278,14 @@ impl Revocation {
     }
 }
 
+/// A stream or a wait uses its access token until it ends. Otherwise the last use would fall back
+/// to its beginning, and an operator would revoke a token whose client is just reconnecting.
+impl Drop for Revocation {
+    fn drop(&mut self) {
+        self.caller.record_use(self.credentials.load().now());
+    }
+}
+
 impl Service {
     /// Changes the cluster's credentials.
     pub async fn change_credentials(

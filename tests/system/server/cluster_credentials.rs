@@ -157,13 +157,26 @@ fn an_access_token_works_everywhere_when_it_is_created_and_nowhere_when_it_is_re
 
     // A rotation. The stream keeps the old access token in use, long after its request.
     let new = cluster.create("team");
-    let watch = cluster.open_watch(2, &old);
+    let first_watch = cluster.open_watch(2, &old);
     let last_uses =
         || [0, 1].map(|at| cluster.list()["credentials"][1]["tokens"][at]["last_used_at"].clone());
     let [first_use, unused] = last_uses();
     assert!(first_use.is_string() && unused.is_null());
     until("the stream counts as a use", || last_uses()[0] != first_use);
 
+    // The last use stands still once the server has noticed the end of the stream.
+    drop(first_watch);
+    let mut previous = (Instant::now(), last_uses()[0].clone());
+    until("the use has ended", || {
+        let [last_use, _] = last_uses();
+        if last_use != previous.1 {
+            previous = (Instant::now(), last_use);
+        }
+        previous.0.elapsed() > Duration::from_millis(1_100)
+    });
+    assert!(previous.1.as_str() > first_use.as_str(), "{} after {first_use}", previous.1);
+
+    let watch = cluster.open_watch(2, &old);
     stdout(&cluster.run(&format!("credential revoke team {}", id(&old))));
     assert_eq!(
         (cluster.statuses(&old, AP), cluster.statuses(&new, AP)),
