@@ -72,7 +72,7 @@ impl AuthError {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
             Self::Invalid => (
                 "Bearer error=\"invalid_token\"",
-                "that access token is unknown here, or was revoked",
+                "that access token is unknown here, has expired or was revoked",
             ),
             Self::Expired => (
                 "Bearer error=\"invalid_token\"",
