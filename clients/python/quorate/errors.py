@@ -76,7 +76,7 @@ class OutcomeUnknown(Error):
 
 
 class NoAnswer(Error):
-    """No server could serve the read."""
+    """No server has served the read. `code` says why, such as `no_quorum` or `unauthorized`."""
 
 
 class LeaseLost(Error):
