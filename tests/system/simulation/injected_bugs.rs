@@ -13,8 +13,7 @@ use quorate_server::ConflictPolicy;
 use tokio::time::sleep;
 
 use self::Trial::{
-    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Requests, Revoking,
-    Rules, Script,
+    Applications, BulkOutages, Failing, Lifecycle, Outages, Races, Referee, Requests, Rules, Script,
 };
 use crate::clients::applications::{ApplicationSettings, RunningApplications};
 use crate::clients::revocations::Revocations;
@@ -55,8 +54,6 @@ enum Trial {
     Outages,
     /// The same, but always with a bulk writer, and with disks that are too large to limit it.
     BulkOutages,
-    /// Only the outage phase, with an admin who revokes access tokens.
-    Revoking,
     /// The random starts and replacements of [`crate::lifecycle`].
     Lifecycle,
     Script(ScriptName),
@@ -68,6 +65,7 @@ enum ScriptName {
     ElectionWithUnevenDisks,
     HealWithoutHome,
     PowerFailureAfterOneWrite,
+    RestartWithoutQuorum,
 }
 
 /// Generates a test for each entry: the injected bug, its trial, and part of the expected failure.
@@ -148,8 +146,8 @@ bugs! {
     an_unlimited_backlog_is_found: "unlimited-backlog", BulkOutages, "above its memory budget";
     #[ignore = "long: many seeds with outages"]
     a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
-    #[ignore = "long: many seeds with outages"]
-    a_node_that_forgets_its_credentials_is_found: "forget-credentials", Revoking, "protocol T16";
+    a_node_that_forgets_its_credentials_is_found:
+        "forget-credentials", Script(ScriptName::RestartWithoutQuorum), "protocol T16";
     a_node_that_is_sure_too_early_is_found:
         "sure-with-majority", Rules(Mode::Ap, "halves"), "protocol A15";
     #[ignore = "long: many seeds with outages"]
@@ -160,7 +158,7 @@ bugs! {
 fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
     let began = Instant::now();
     let seeds = match trial {
-        Outages | BulkOutages | Revoking => SEEDS_MAX_FOR_OUTAGES,
+        Outages | BulkOutages => SEEDS_MAX_FOR_OUTAGES,
         Lifecycle => SEEDS_MAX_FOR_LIFECYCLES,
         _ => SEEDS_MAX,
     };
@@ -260,15 +258,6 @@ impl Trial {
                     outages.check(cluster, scenario.settings.memory, false).await
                 })
             }
-            Revoking => {
-                let Some(outages) = drawn.outages else { return Vec::new() };
-                scenario.plan = drawn.plan;
-                scenario.settings = Settings { bugs, has_credentials: true, ..drawn.settings };
-                play(&scenario, async |cluster| {
-                    let _revocations = Revocations::start(cluster);
-                    outages.check(cluster, scenario.settings.memory, true).await
-                })
-            }
             Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &bugs).result.err()),
             Script(ScriptName::ElectionWithUnevenDisks) => {
                 play(&scenario, election_with_uneven_disks)
@@ -277,6 +266,11 @@ impl Trial {
             Script(ScriptName::PowerFailureAfterOneWrite) => {
                 scenario.settings.thresholds = None;
                 play(&scenario, power_failure_after_one_write)
+            }
+            Script(ScriptName::RestartWithoutQuorum) => {
+                scenario.settings.thresholds = None;
+                scenario.settings.has_credentials = true;
+                play(&scenario, restart_without_quorum)
             }
         }
     }
@@ -327,6 +321,21 @@ async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result
     cluster.nodes.keys().for_each(|id| cluster.start(*id));
     // Raft's safety is checked after every step, at each node that has started.
     sleep(Duration::from_secs(5)).await;
+    Ok(())
+}
+
+/// A node confirms a new access token, loses its power, and restarts in a partition. Only its own
+/// copy still has the token, because an idle log takes 50 ms to store the commit index.
+async fn restart_without_quorum(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
+    let _revocations = Revocations::start(cluster);
+    let is_confirmed = || cluster.test.machine().has_logged("CHANGED THE CREDENTIALS");
+    ensure!(cluster.wait_for_event(is_confirmed).await, "the credentials do not change");
+
+    let partition = [(1, 3), (3, 1), (2, 3), (3, 2)].into();
+    cluster.set_links(&BrokenLinks { partition, ..BrokenLinks::default() });
+    cluster.nodes[&3].machine.fail_power();
+    cluster.start(3);
+    sleep(Duration::from_secs(10)).await;
     Ok(())
 }
 

@@ -21,6 +21,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 const PROBES: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
+/// A credential that is never revoked. The others are valid for less time than a restart takes.
+const LASTING: &str = "lasting";
 
 /// Changes the credentials until it is dropped.
 pub struct Revocations {
@@ -31,11 +33,14 @@ struct Admin {
     cluster: Arc<Cluster>,
     /// The latest revoked credential that each server has confirmed, and must never accept again.
     revoked: Vec<(NodeId, String)>,
+    /// The servers that have confirmed [`LASTING`], and must never reject it.
+    have_lasting: BTreeSet<NodeId>,
 }
 
 impl Revocations {
     pub fn start(cluster: &Arc<Cluster>) -> Self {
-        let admin = Admin { cluster: cluster.clone(), revoked: Vec::new() };
+        let admin =
+            Admin { cluster: cluster.clone(), revoked: Vec::new(), have_lasting: BTreeSet::new() };
         let mut task = JoinSet::new();
         task.spawn(admin.run());
         Self { _task: task }
@@ -53,8 +58,10 @@ impl Admin {
             // The cluster's first change needs an admin, and repeating it does no harm.
             let name = format!("rotated-{number}");
             let admin = token(ADMIN, json!({ "write": [""], "admin": true }));
-            let tokens = json!({ "tokens": [admin, token(&name, json!({}))] });
+            let [lasting, rotated] = [LASTING, &name].map(|name| token(name, json!({})));
+            let tokens = json!({ "tokens": [admin, lasting, rotated] });
             let accepting = self.change("POST /v1/credentials", &tokens.to_string()).await;
+            self.have_lasting.extend(&accepting);
             self.probe(accepting.iter().map(|server| (*server, name.clone())).collect()).await;
 
             let rejecting = self.change(&format!("DELETE /v1/credentials/{name}"), "").await;
@@ -88,7 +95,9 @@ impl Admin {
     }
 
     /// Checks for a while that no server accepts what it has revoked, or rejects a `valid` token.
-    async fn probe(&self, valid: Vec<(NodeId, String)>) {
+    async fn probe(&self, mut valid: Vec<(NodeId, String)>) {
+        valid.extend(self.have_lasting.iter().map(|server| (*server, LASTING.to_owned())));
+
         let expect_other_than = async |wrong: u16, (server, name): &(NodeId, String)| {
             let header = authorization(name);
             let machine = &self.cluster.nodes[server].machine;
