@@ -1,5 +1,6 @@
 //! Clients that each use only one server, and so show what that server provides.
 
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -72,15 +73,19 @@ impl Waits {
     }
 }
 
-async fn retry<T, E, F>(waits: &Mutex<Waits>, attempt: impl Fn() -> F) -> T
+async fn retry<T, E: Debug, F>(waits: &Mutex<Waits>, attempt: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, E>>,
 {
     lock(waits).waiting_since = Some(Instant::now());
     loop {
-        if let Ok(response) = attempt().await {
-            lock(waits).end();
-            return response;
+        let began = Instant::now();
+        match attempt().await {
+            Ok(response) => {
+                lock(waits).end();
+                return response;
+            }
+            Err(error) => tracing::warn!("an attempt fails after {:?}: {error:?}", began.elapsed()),
         }
         sleep(RETRY_PAUSE).await;
     }
