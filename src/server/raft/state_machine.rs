@@ -225,23 +225,11 @@ impl StateMachine {
     /// Applies a batch atomically. An entry that cannot be applied is recorded in `failure` instead
     /// of being returned as an error. An error would stop the process, and also every restart,
     /// because openraft replays the log during startup.
-    async fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
-        let Some((last_entry, _)) = batch.last() else { return Ok(()) };
-        let last_index = last_entry.log_id.index();
-
-        // An earlier entry could not be applied, and no entry may be skipped.
-        if self.failure.borrow().is_some() {
+    fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) {
+        // If an earlier entry could not be applied, no later one may be.
+        if batch.is_empty() || self.failure.borrow().is_some() {
             batch.clear();
-            return Ok(());
-        }
-
-        // Other nodes can commit an entry before it is on this node's disk. If readers saw it now,
-        // a restart could take this node's revision back (protocol C8).
-        if let Some(durable) = &mut self.durable {
-            durable
-                .wait_for(|first_missing| *first_missing > last_index)
-                .await
-                .map_err(|_| io::Error::other("the Raft log is closed"))?;
+            return;
         }
 
         // Change only the private table, and collect all other effects. If an entry cannot be
@@ -263,7 +251,7 @@ impl StateMachine {
         });
         if let Err(error) = outcome.flatten() {
             self.roll_back_and_halt(&error);
-            return Ok(());
+            return;
         }
 
         // The membership goes first, so that it is never older than the state that a reader sees.
@@ -285,7 +273,18 @@ impl StateMachine {
         for (responder, results) in responses {
             responder.send(results);
         }
-        Ok(())
+    }
+
+    /// Waits until an entry is on this node's disk, and returns the first index that is not.
+    ///
+    /// Other nodes can commit an entry earlier. If readers saw it then, a restart could take this
+    /// node's revision back (protocol C8).
+    async fn wait_for_disk(&mut self, index: u64) -> io::Result<u64> {
+        let Some(durable) = &mut self.durable else { return Ok(u64::MAX) };
+        match durable.wait_for(|first_missing| *first_missing > index).await {
+            Ok(first_missing) => Ok(*first_missing),
+            Err(_) => Err(io::Error::other("the Raft log is closed")),
+        }
     }
 
     /// Applies an entry to the table. Returns the results of its commands.
@@ -364,20 +363,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut batch = Vec::new();
         let mut bytes = 0;
+        let mut durable_end = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
+            let index = entry.log_id.index();
+
+            // The entries of a batch must not wait for the sync of a later one. Nor must they wait
+            // for the end of a long stream, for example while the log is replayed.
+            let is_full = batch.len() == APPLY_BATCH_LEN_MAX || bytes >= APPLY_BATCH_BYTES_MAX;
+            if index >= durable_end || is_full {
+                self.apply_batch(&mut batch);
+                bytes = 0;
+                durable_end = self.wait_for_disk(index).await?;
+            }
+
             bytes += cache::entry_bytes(&entry);
             batch.push((entry, responder));
-
-            // The stream can be long, for example while the log is replayed. Clients and readers
-            // should not have to wait for its end.
-            if batch.len() == APPLY_BATCH_LEN_MAX || bytes >= APPLY_BATCH_BYTES_MAX {
-                self.apply_batch(&mut batch).await?;
-                bytes = 0;
-            }
         }
 
-        self.apply_batch(&mut batch).await
+        self.apply_batch(&mut batch);
+        Ok(())
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {

@@ -10,6 +10,7 @@
 //!
 //! Single parts of a node:
 //!
+//! - [`applying`]: when a committed entry takes effect
 //! - [`reads`], [`watch`], [`lease_time`]: read rounds, watches, and lease expiry
 //! - [`network`], [`peers`]: connections to peers, and messages from hostile peers
 //! - [`openraft_assumptions`]: the behaviour of openraft that the rest relies on
@@ -20,6 +21,7 @@
 //! - [`batch`], [`leases`], [`watch_cluster`]: large batches, and leases with many entries
 //! - [`load`]: performance targets
 
+mod applying;
 mod batch;
 mod cluster;
 mod formats;
