@@ -535,7 +535,7 @@ fn advice<'a>(cause: &Cause, no_majority_advice: &'a str) -> Option<&'a str> {
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => {
-            "pass an access token with --credential-file"
+            "pass a valid access token with --credential-file"
         }
         Cause::Rejected { code: Code::WrongCluster, .. } => {
             "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"

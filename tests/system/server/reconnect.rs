@@ -86,7 +86,7 @@ fn a_wrong_access_token_is_an_error_although_other_servers_are_silent_or_down() 
                 let failed = run(&ports, "wrong", args);
                 let message = stderr(&failed);
                 assert_eq!(failed.status.code(), Some(3), "{args}: {message}");
-                assert!(message.contains("pass an access token"), "{args}: {message}");
+                assert!(message.contains("pass a valid access token"), "{args}: {message}");
             });
         }
     });
