@@ -6,7 +6,8 @@
 //!
 //! 1. Each candidate reports its `ap` revision, which stands for the writes that a stop could lose.
 //! 2. Each remaining voter shows that it is ready, has those writes, and can store a `cp` write.
-//! 3. Voters that cannot connect to each other are left out. The rest must be a quorum.
+//! 3. If a candidate leads, voters whose disks would make the election too slow are left out.
+//! 4. Voters that cannot connect to each other are left out. The rest must be a quorum.
 //!
 //! Some problems are *objections*, which forbid the stop even if a quorum remains: a running
 //! candidate cannot be asked, could not start again, or alone accepts certain access tokens.
@@ -36,6 +37,9 @@ use crate::transport::server_client::ServerClient;
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(6);
 /// The timeout of the probe that checks whether a member without a route is still running.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum median time of a log write at a voter that has to replace the leader. An election waits
+/// for up to six syncs in a row, and `quorate lock` tolerates 3.7 s without a leader by default.
+const LOG_WRITE_MS_MAX: f64 = 500.0;
 /// The advice for a server that may be running, but has not responded to this client.
 const ASK_DIRECTLY: &str = "see its log, and add its URL to --endpoints if it is not there";
 
@@ -62,8 +66,9 @@ impl Client {
     /// checks whether any one voter may.
     ///
     /// A quorum of the other voters must be ready, have the server's `ap` writes, store a `cp`
-    /// write, and open new connections to each other. The checks change no entry, and may take 6 s
-    /// even if the client's timeout is shorter.
+    /// write, and open new connections to each other. To replace the leader, their disks must also
+    /// be fast enough. The checks change no entry, and may take 6 s even if the client's timeout
+    /// is shorter.
     ///
     /// # Errors
     ///
@@ -189,6 +194,10 @@ impl<'a> Members<'a> {
         // A problem with a remaining voter only keeps that voter from counting.
         let others: Vec<_> = cluster.voters().filter(|voter| Some(*voter) != target).collect();
         let mut ready = self.check_voters(&others, &revisions, &mut verdict).await;
+        let may_lead = |member: &&NodeStatus| cluster.leader.is_none_or(|id| id == member.id);
+        if candidates.iter().any(may_lead) {
+            keep_fast_disks(&mut ready, &mut verdict.problems);
+        }
         keep_connected(&mut ready, &mut verdict.problems);
 
         // The clients of a stopped server fail over to the ready voters, which must accept them.
@@ -313,10 +322,18 @@ impl<'a> Members<'a> {
         let ready = route.call(Call::ready(None), &self.options);
         let (ready, self_check, _) = try_join3(ready, self_check, try_join_all(reads)).await?;
 
-        if ready.node != voter.id || self_check.node != voter.id {
+        // An idle voter has measured its disk only since the write of its self-check.
+        let measured = route.call(Call::cluster(), &self.options).await?;
+
+        if [ready.node, self_check.node, measured.node] != [voter.id; 3] {
             return Err(Cause::InvalidResponse("different servers respond at this address".into()));
         }
-        Ok(ReadyVoter { status, unreachable: self_check.unreachable })
+        Ok(ReadyVoter {
+            name: voter.name.clone(),
+            status,
+            log_write_ms: measured.disk.sync_ms.unwrap_or(0.0),
+            unreachable: self_check.unreachable,
+        })
     }
 
     /// Returns what the operator should do about a voter that is not ready.
@@ -397,6 +414,17 @@ async fn read_ap_revision(route: MemberRoute<'_>, options: CallOptions) -> Resul
     Ok(reply.revision)
 }
 
+/// Removes the voters with whose disks an election could last longer than a lock's holder waits.
+fn keep_fast_disks(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut Vec<String>) {
+    let slow = ready.extract_if(.., |_, voter| voter.log_write_ms > LOG_WRITE_MS_MAX);
+    for (_, ReadyVoter { name, log_write_ms, .. }) in slow {
+        problems.push(format!(
+            "{name} takes {log_write_ms:.0} ms for a log write, so a change of the leader could \
+             cost locks: check its disk, which may take {LOG_WRITE_MS_MAX} ms"
+        ));
+    }
+}
+
 /// Removes voters until all that are left can rely on each other.
 fn keep_connected(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut Vec<String>) {
     let mut broken = Vec::new();
@@ -415,7 +443,10 @@ fn keep_connected(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut V
 
 /// A remaining voter that has passed its own checks.
 struct ReadyVoter<'a> {
+    name: String,
     status: &'a ClusterStatus,
+    /// The median time of its recent log writes, including that of its self-check.
+    log_write_ms: f64,
     /// The peers to which this voter cannot open a new connection, each with the reason.
     unreachable: BTreeMap<NodeId, String>,
 }

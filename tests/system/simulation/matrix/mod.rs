@@ -38,7 +38,8 @@ const ANY_OUTAGE_MAX: Duration = Duration::from_secs(20);
 /// The time within which the servers have to notice the fault of a link that no request uses.
 const NOTICED_AFTER: Duration = Duration::from_secs(36);
 const AFTER_STOP: Duration = Duration::from_secs(14);
-/// The time that a sync of a slow disk takes, which is just within the documented limit.
+/// The time that a sync of a slow disk takes. A real checkpoint has two syncs and a simulated one
+/// only one, so this is just within the documented limit.
 const SLOW_SYNC_MS: u64 = 900;
 /// The duration of a fault beside a slow disk. It spans several of the leader's waits (C18).
 const LONG_FAULT: Duration = Duration::from_secs(300);

@@ -1,8 +1,11 @@
 //! Faults that must turn a yes of `can-stop` into a no, even before the cluster has noticed them
 //! (protocol T14).
 
+use std::time::Duration;
+
 use quorate_api::{Mode, NodeId};
 use quorate_client::StopVerdict;
+use tokio::time::sleep;
 
 use super::nodes::{Nodes, fourth_is_learner, until};
 use super::simulated;
@@ -28,6 +31,26 @@ fn t14_a_voter_whose_idle_disk_has_begun_to_hang_does_not_count() {
         let verdict = ask(&nodes, leader, Some(other)).await;
         assert_eq!((verdict.can_stop, verdict.remaining), (false, 1), "{verdict:?}");
     });
+}
+
+#[test]
+fn t14_a_voter_with_a_slow_disk_counts_unless_the_leader_is_to_stop() {
+    for (sync_delay_ms, may_leader_stop) in [(400, true), (800, false)] {
+        simulated(async move |simulation, test| {
+            let nodes = Nodes::sure(&simulation, &test, 3).await;
+            let [leader, slow, other] = nodes.roles().await;
+            // The cluster is idle for so long that the voter has no measurement of its disk.
+            sleep(Duration::from_secs(25)).await;
+            nodes.machine(slow).change_disk(|disk| disk.sync_delay_ms = sync_delay_ms);
+
+            for server in [Some(leader), None] {
+                let verdict = ask(&nodes, leader, server).await;
+                assert_eq!(verdict.can_stop, may_leader_stop, "{verdict:?}");
+                assert_eq!(verdict.problems.concat().contains("log write"), !may_leader_stop);
+            }
+            assert!(ask(&nodes, leader, Some(other)).await.can_stop);
+        });
+    }
 }
 
 #[test]
