@@ -483,7 +483,7 @@ fn explain_with(error: &Error, no_majority_advice: &str) -> Failure {
         _ => return Failure { message: error.to_string(), exit },
     };
     let advice = match error {
-        Error::Unknown(_) => Some("read the entry before you retry: it may also change later"),
+        Error::Unknown(_) => Some("check its effect before you retry: it may also come later"),
         _ => advice(causes.first(), no_majority_advice),
     };
 

@@ -303,7 +303,7 @@ impl CallError for CommandError {
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum AccessError {
     /// The access token is empty, or has characters other than visible ASCII.
-    #[error("an access token may contain only visible ASCII characters, and must not be empty")]
+    #[error("an access token must be one line of visible ASCII characters, and not empty")]
     Token,
     /// The cluster id has characters other than visible ASCII.
     #[error("a cluster id may contain only visible ASCII characters")]
