@@ -290,10 +290,12 @@ impl Host {
         let fails = random.random_ratio(1, 3);
         if fails {
             self.disturb_requests("DELETE", FINAL_GROUP, RequestFault::Reset);
+            lock(&self.guarantees).set_deletions_reset(&self.machine, self.home, true);
         }
         let released = lease.release(&granted).await;
         if fails {
             self.machine.repair_requests();
+            lock(&self.guarantees).set_deletions_reset(&self.machine, self.home, false);
         }
 
         // The entries of a lost lease are deleted with the lease, in the background.

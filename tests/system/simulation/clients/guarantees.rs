@@ -41,6 +41,8 @@ pub struct Guarantees {
 struct Home {
     /// The last time at which their own machine had a fault. `Duration::MAX` while it has one.
     last_fault: Duration,
+    /// The last time at which the network reset their deletions. `Duration::MAX` while it does.
+    last_reset_deletion: Duration,
     /// True if they have had the time to join and to catch up since then, with healthy servers.
     is_settled: bool,
     /// The locks on which they rely, and since when.
@@ -91,6 +93,11 @@ impl Guarantees {
         home.is_settled = false;
     }
 
+    pub fn set_deletions_reset(&mut self, machine: &Machine, home: NodeId, are_reset: bool) {
+        let home = self.homes.entry(home).or_default();
+        home.last_reset_deletion = if are_reset { Duration::MAX } else { machine.true_time() };
+    }
+
     pub fn note_servers(&mut self, now: Duration, are_faultless: bool) {
         if !are_faultless {
             self.last_server_fault = now;
@@ -126,7 +133,14 @@ impl Guarantees {
 
                 let wrong_since = *written.wrong_since.get_or_insert(asked);
                 let is_final = self.mode == Mode::Cp && *last != LastWrite::ReleaseFailed;
-                if is_final || asked.saturating_sub(wrong_since.max(calm_since)) > repair_time {
+                let repairable_since = match last {
+                    LastWrite::Updated(_) => calm_since,
+                    LastWrite::Released | LastWrite::ReleaseFailed => {
+                        calm_since.max(home.last_reset_deletion)
+                    }
+                };
+                let overdue_after = wrong_since.max(repairable_since).saturating_add(repair_time);
+                if is_final || asked > overdue_after {
                     self.violation.get_or_insert(format!(
                         "a write does not stay done: member {member} is {last:?}, but has had \
                          {meta:?} since {wrong_since:?} ({})",
