@@ -70,6 +70,9 @@ impl Check for LinkReports {
             Message::RequestBegun(call) if call.len >= PROBE_LEN => {
                 self.note_large_message(call.connection.hello.from.node, now_ms);
             }
+            Message::PieceReceived(connection, len) if *len >= PROBE_LEN => {
+                self.note_large_message(connection.hello.from.node, now_ms);
+            }
             _ => {}
         }
         Ok(())

@@ -79,6 +79,8 @@ pub enum Message {
     RequestBegun(Arc<Call>),
     /// A request waits behind others on its connection, with which the server may merge it.
     RequestQueued(Arc<Call>),
+    /// The server has read a piece of a snapshot, which has this length and gets no response.
+    PieceReceived(Arc<PeerConnection>, usize),
     ResponseSent(Arc<Reply>),
     ResponseReceived(Arc<Reply>),
     ForwardSent(Arc<Forward>),
@@ -265,7 +267,7 @@ impl Conversation {
             (Purpose::Probe, _) => Self::probe(frame),
             (Purpose::Forward, true) => self.forward(frame, now).unzip(),
             (Purpose::Forward, false) => self.results(frame).unzip(),
-            (_, true) => self.request(frame, now).unzip(),
+            (_, true) => self.request(frame, now),
             (_, false) => self.response(frame).unzip(),
         };
         self.unread[usize::from(frame.is_from_dialler)].push_back(received);
@@ -296,10 +298,11 @@ impl Conversation {
         Some(message)
     }
 
-    fn request(&mut self, frame: &Frame, now: EventTime) -> Option<(Message, Message)> {
+    fn request(&mut self, frame: &Frame, now: EventTime) -> (Option<Message>, Option<Message>) {
         let request = decode_request(frame.payload.clone()).expect("a server sends a request");
         if matches!(request, RaftRequest::Piece(_)) {
-            return None;
+            let piece = Message::PieceReceived(frame.connection.clone(), frame.payload.len());
+            return (None, Some(piece));
         }
         let call = Arc::new(Call {
             connection: frame.connection.clone(),
@@ -311,7 +314,7 @@ impl Conversation {
             received_ms: OnceLock::new(),
         });
         self.calls.push_back(call.clone());
-        Some((Message::RequestSent(call.clone()), Message::RequestBegun(call)))
+        (Some(Message::RequestSent(call.clone())), Some(Message::RequestBegun(call)))
     }
 
     fn response(&mut self, frame: &Frame) -> Option<(Message, Message)> {
