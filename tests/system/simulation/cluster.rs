@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -52,6 +53,7 @@ pub struct Node {
     pub caller: Arc<ServerClient>,
     process: Arc<Mutex<ServerProcess>>,
     terminate: Mutex<Arc<Notify>>,
+    is_stopping: AtomicBool,
 }
 
 #[derive(Parser)]
@@ -71,7 +73,7 @@ impl Node {
         );
         let process = Arc::new(Mutex::new(ServerProcess { member: id, ..Default::default() }));
         lock(monitor).add_server(id, machine.clone(), process.clone());
-        Self { machine, caller, process, terminate: Mutex::default() }
+        Self { machine, caller, process, terminate: Mutex::default(), is_stopping: false.into() }
     }
 
     /// Returns the node id of the member that currently occupies this slot.
@@ -121,8 +123,14 @@ impl Node {
         Ok(())
     }
 
+    /// Returns whether the node's last process has been told to shut down.
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
     /// Shuts the node down gracefully, as SIGTERM does, and waits until it has exited.
     pub async fn terminate(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
         lock(&self.terminate).notify_one();
         while self.machine.is_alive() {
             sleep(Duration::from_millis(1)).await;
@@ -235,6 +243,7 @@ impl Cluster {
             ServerProcess { member, config: Some(config.clone()), node: Weak::new() };
         let terminate = Arc::new(Notify::new());
         *lock(&node.terminate) = terminate.clone();
+        node.is_stopping.store(false, Ordering::Relaxed);
         let state = node.process.clone();
         node.machine.start(move |process| async move {
             let serving = serve(Config::clone(&config), &process, &state, &terminate);

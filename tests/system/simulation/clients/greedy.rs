@@ -147,6 +147,8 @@ impl Target {
             Some(503) if response.as_ref().is_some_and(|it| it.json()["code"] == "starting") => {
                 true
             }
+            // A stopping server closes its port before its process ends.
+            None if cluster.nodes[&server].is_stopping() => true,
             _ => !is_healthy,
         };
         assert!(
