@@ -123,7 +123,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns whether the node's last process has been told to shut down.
+    /// Returns whether [`Self::terminate`] has been called since the node last started.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::Relaxed)
     }
