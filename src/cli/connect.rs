@@ -483,7 +483,7 @@ fn explain_with(error: &Error, no_majority_advice: &str) -> Failure {
         _ => return Failure { message: error.to_string(), exit },
     };
     let advice = match error {
-        Error::Unknown(_) => Some("check its effect before you retry: it may also come later"),
+        Error::Unknown(_) => Some("it may still be applied: check its effect before you retry"),
         _ => advice(causes.first(), no_majority_advice),
     };
 

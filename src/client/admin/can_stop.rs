@@ -420,7 +420,7 @@ fn keep_fast_disks(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut 
     for (_, ReadyVoter { name, log_write_ms, .. }) in slow {
         problems.push(format!(
             "{name} takes {log_write_ms:.0} ms for a log write, so a change of the leader could \
-             cost locks: check its disk, which may take {LOG_WRITE_MS_MAX} ms"
+             cost locks: check its disk, for which the limit is {LOG_WRITE_MS_MAX} ms"
         ));
     }
 }
