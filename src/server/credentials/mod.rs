@@ -6,7 +6,7 @@
 //!
 //! - this file: permissions, access tokens and their hashes
 //! - [`replicated`]: the credentials that the cluster keeps, and the edits that change them
-//! - [`plan`]: the rules by which the leader turns a request into edits
+//! - [`plan`](mod@plan): the rules by which the leader turns a request into edits
 //! - [`file`](mod@file): the credentials in a server's own file
 
 mod file;
