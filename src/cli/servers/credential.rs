@@ -324,7 +324,10 @@ fn print_list(list: &CredentialListBody, format: Format) {
         return print_body(list);
     }
     if list.credentials.is_empty() {
-        return println!("the cluster has no credentials; see `quorate credential create --help`");
+        return println!(
+            "the cluster keeps no credentials: `quorate credential create` adds one, and \
+             `quorate credential import` adds those of a server's --credentials file"
+        );
     }
 
     // Fractions of a second would only make the table wider.

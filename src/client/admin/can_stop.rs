@@ -350,7 +350,7 @@ impl<'a> Members<'a> {
                 "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
             );
         }
-        ASK_DIRECTLY.to_owned()
+        format!("start it if it is stopped, and otherwise {ASK_DIRECTLY}")
     }
 
     /// Returns a problem if a candidate may be unable to start again.
