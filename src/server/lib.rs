@@ -133,7 +133,6 @@ pub mod internals {
         pub use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
         pub use crate::raft::election::contacts::Contacts;
         pub use crate::raft::election::driver::campaign;
-        pub use crate::raft::formats::v3::types::Freeze;
         pub use crate::raft::gauges::RaftGauges;
         pub use crate::raft::log_command::{LogCommand, Write};
         pub use crate::raft::node::{RaftInsight, openraft_config};

@@ -72,11 +72,6 @@ pub trait Registry: Send + Sync + 'static {
         None
     }
 
-    /// `cp`: returns the cluster version that this node has applied, if it is running.
-    fn cluster_version(&self) -> Option<u16> {
-        None
-    }
-
     /// Executes one query.
     async fn query(
         &self,

@@ -74,7 +74,7 @@ pub struct Provenance {
     /// the same time (protocol A16).
     pub is_reserved: Option<bool>,
     /// `cp`, if a lease was created or renewed: the [incarnation](crate::LeaseEpoch::incarnation)
-    /// for writes under that lease. It is absent before cluster version 4.
+    /// for writes under that lease.
     pub incarnation: Option<u64>,
 }
 

@@ -267,7 +267,7 @@ pub struct Meta(
     Option<Arc<str>>,
 );
 
-// Neither `ap` nor cluster version 3 has large metadata.
+// Only `cp` has large metadata, and does not store or send it through serde.
 text_conversions!(Meta, |text| Meta::parse_up_to(text, META_LEN_MAX));
 
 impl Meta {

@@ -114,7 +114,7 @@ impl HttpRequest {
     ) -> HandlerResult {
         let epoch = self.read_epoch(slice::from_ref(&action))?;
         let preconditions = Preconditions { epoch, guards, terms: None };
-        self.check_version(slice::from_ref(&action), &preconditions, options).await?;
+        self.check_large_meta(slice::from_ref(&action))?;
 
         let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
         let result = self
@@ -133,15 +133,8 @@ impl HttpRequest {
         guards.map_err(|error| RequestError::malformed(error.to_string()))
     }
 
-    /// Rejects a write that needs cluster version 4 before the upgrade. The leader would reject it
-    /// too (protocol V2), but with an error that asks for a retry. Also rejects large metadata
-    /// that the request has not announced.
-    pub async fn check_version(
-        &self,
-        actions: &[Action],
-        preconditions: &Preconditions,
-        options: WriteOptions,
-    ) -> Result<(), RequestError> {
+    /// Rejects large metadata that the request has not announced.
+    pub fn check_large_meta(&self, actions: &[Action]) -> Result<(), RequestError> {
         // A program whose watchers rely on their events must not lose its metadata unawares.
         let is_large = actions.iter().filter_map(Action::meta).any(Meta::is_large);
         if is_large && self.header_flag(&LARGE_META)? != Some(true) {
@@ -149,21 +142,6 @@ impl HttpRequest {
                 "metadata has at most 16 KiB. For up to 700 KiB, which lists and watches omit, \
                  send the header Quorate-Large-Meta: true",
             ));
-        }
-
-        let feature = match preconditions {
-            Preconditions { guards: Some(_), .. } => "a guard",
-            Preconditions { epoch: Some(_), .. } => "Quorate-Epoch",
-            Preconditions { terms: Some(_), .. } => "a lease with linger_ms or an heir",
-            _ if options.keeps_metadata => "keep_meta=",
-            _ if options.hides_members => "hidden=",
-            _ if is_large => "meta above 16 KiB",
-            _ => return Ok(()),
-        };
-        if self.service().lacks_version_4(self.caller(), options.deadline).await? {
-            return Err(RequestError::malformed(format!(
-                "{feature} needs cluster version 4: leave it out, or run `quorate cluster upgrade`"
-            )));
         }
         Ok(())
     }
@@ -212,7 +190,7 @@ impl HttpRequest {
         }
         check_ttl(ttl_ms)?;
         let preconditions = Preconditions { guards, ..Preconditions::default() };
-        self.check_version(slice::from_ref(&action), &preconditions, options).await?;
+        self.check_large_meta(slice::from_ref(&action))?;
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result = Box::pin(self.service().acquire(

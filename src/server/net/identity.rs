@@ -3,7 +3,7 @@
 //! - [`NodeIdentity`]: which process of which cluster this is. It is fixed for a transport.
 //! - [`NodeInfo`]: the name, addresses and other details, which a node may update.
 //! - [`Versions`]: the protocol versions that a node supports. A connection uses the highest common
-//!   one. For example, nodes with versions 3 to 4 and 3 to 5 use version 4.
+//!   one. For example, nodes with versions 3 to 4 and 4 to 5 use version 4.
 //! - [`Purpose`]: the kind of traffic that the connection will carry.
 //!
 //! An *incarnation* is one lifetime of a node's process. A node keeps its id when it restarts, but
@@ -16,10 +16,13 @@ use serde::{Deserialize, Serialize};
 
 /// The newest protocol version that this release supports. One version number covers everything
 /// that nodes store and send (protocol V1).
-pub const PROTOCOL_VERSION: u16 = 4;
-/// The oldest supported version, which is that of releases 0.5 and 0.6. A cluster keeps its version
-/// until an admin raises it.
-pub const PROTOCOL_VERSION_MIN: u16 = 3;
+pub const PROTOCOL_VERSION: u16 = 5;
+/// The oldest version that this release speaks and writes. A cluster keeps its version until an
+/// admin raises it.
+pub const PROTOCOL_VERSION_MIN: u16 = 4;
+/// The oldest cluster version whose data this release opens. A leader raises such a version to
+/// [`PROTOCOL_VERSION_MIN`] (protocol V3).
+pub const READABLE_VERSION_MIN: u16 = 3;
 
 /// This release of the program.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -102,7 +105,7 @@ pub enum Purpose {
     Bootstrap,
     /// Requests about a node that a client has sent to another node.
     Relay,
-    /// Comparisons of the copies of the credentials, from cluster version 4 on.
+    /// Comparisons of the copies of the credentials.
     Credentials,
 }
 

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! The slot is also the `cp` [`Registry`] that clients use. It forwards their requests, and rejects
-//! them with [`FailureReason::Starting`] while it is empty.
+//! them with [`FailureReason::Starting`] while it is empty. It also rejects them while the cluster
+//! has a version that this release only reads (protocol V3).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -153,7 +154,10 @@ impl CpSlot {
     /// Returns the registry for a client's request. Requests do not use [`Self::require`], because
     /// a long request that held the whole `RaftNode` would delay the node's stop.
     fn registry(&self) -> Result<Arc<RaftRegistry>, FailureReason> {
-        self.node.load().as_ref().map(|node| node.registry.clone()).ok_or(FailureReason::Starting)
+        let node = self.node.load();
+        let registry = &node.as_ref().ok_or(FailureReason::Starting)?.registry;
+        registry.check_version()?;
+        Ok(registry.clone())
     }
 }
 
@@ -161,10 +165,6 @@ impl CpSlot {
 impl Registry for CpSlot {
     fn mode(&self) -> Mode {
         Mode::Cp
-    }
-
-    fn cluster_version(&self) -> Option<u16> {
-        self.get()?.registry.cluster_version()
     }
 
     fn new_lease_id(&self) -> Option<LeaseId> {
@@ -248,10 +248,10 @@ impl Registry for CpSlot {
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
-        let Ok(registry) = self.registry() else {
+        if self.get().is_none() {
             let reason = "this server's disk is full: cp starts when you make room on it";
             return Err(FailureReason::Internal(reason.to_owned()));
-        };
-        registry.ready(deadline).await
+        }
+        self.registry()?.ready(deadline).await
     }
 }

@@ -162,7 +162,7 @@ impl CredentialSync {
     pub async fn catch_up(&self) {
         // A server without credentials cannot have missed the first one, which needs all members.
         let has_copy = self.copy.durable.borrow().is_some();
-        if !self.may_have_credentials() || (has_copy && !self.copy.are_required()) {
+        if has_copy && !self.copy.are_required() {
             return;
         }
 
@@ -181,10 +181,6 @@ impl CredentialSync {
         } else {
             catching_up.await;
         }
-    }
-
-    fn may_have_credentials(&self) -> bool {
-        self.identity.current().version >= v4::VERSION
     }
 
     fn log(&self) -> Result<Arc<CredentialLog>, FailureReason> {
@@ -241,7 +237,7 @@ impl CredentialSync {
             let next_at = Instant::now() + COMPARE_PERIOD;
             let is_relevant =
                 self.copy.are_required() || self.has_heard_of_change.load(Ordering::Relaxed);
-            if is_relevant && self.may_have_credentials() {
+            if is_relevant {
                 expected = self.ask_generation(next_at).await.unwrap_or(0);
             }
             sleep_until(next_at).await;
@@ -305,17 +301,15 @@ impl CredentialSync {
 
         let mut last_rejection = None;
         while self.copy.generation() == 0 && !self.copy.initial().tokens.is_empty() {
-            if self.may_have_credentials() {
-                let nothing = CredentialChange::Add(Vec::new());
-                let deadline = Instant::now() + CONFIRM_TIMEOUT;
-                if let Ok(Err(rejection)) = self.change(nothing, Box::new(|| true), deadline).await
-                    && last_rejection.as_ref() != Some(&rejection)
-                {
-                    tracing::info!("the import of --initial-credentials waits: {rejection}");
-                    last_rejection = Some(rejection);
-                }
-                self.replace_leader_without_initial(deadline).await;
+            let nothing = CredentialChange::Add(Vec::new());
+            let deadline = Instant::now() + CONFIRM_TIMEOUT;
+            if let Ok(Err(rejection)) = self.change(nothing, Box::new(|| true), deadline).await
+                && last_rejection.as_ref() != Some(&rejection)
+            {
+                tracing::info!("the import of --initial-credentials waits: {rejection}");
+                last_rejection = Some(rejection);
             }
+            self.replace_leader_without_initial(deadline).await;
             sleep(IMPORT_PAUSE).await;
         }
     }
@@ -420,7 +414,7 @@ impl CredentialSync {
             return rejected("your own access token has just been revoked or changed".to_owned());
         }
         if current.generation == 0
-            && let Err(reason) = self.check_first_change(&log, deadline).await
+            && let Err(reason) = self.check_first_change(deadline).await
         {
             return rejected(reason);
         }
@@ -457,17 +451,7 @@ impl CredentialSync {
 
     /// Checks that every member can begin to require access tokens. One that is down would come
     /// back without them, and admit everybody if it reached no quorum.
-    async fn check_first_change(
-        &self,
-        log: &CredentialLog,
-        deadline: Instant,
-    ) -> Result<(), String> {
-        if log.cluster_version() < v4::VERSION {
-            return Err("a cluster keeps credentials from version 4 on: upgrade all servers, and \
-                        run `quorate cluster upgrade`"
-                .to_owned());
-        }
-
+    async fn check_first_change(&self, deadline: Instant) -> Result<(), String> {
         for (name, report) in self.confirm(0, false, deadline).await {
             let Some(report) = report else {
                 return Err(format!(

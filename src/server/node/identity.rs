@@ -32,7 +32,7 @@ use crate::env::Env;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::advice::REPLACE_NODE;
-use crate::net::identity::{NO_ID, RELEASE, Versions};
+use crate::net::identity::{NO_ID, READABLE_VERSION_MIN, RELEASE, Versions};
 use crate::net::peers::ForeignMember;
 use crate::raft::types::version_of;
 
@@ -415,7 +415,7 @@ fn check_may_restart(
 
 /// Rejects a cluster version that this program does not support (protocol V2).
 pub fn check_version(dir: &Path, version: u16, supported: Versions) -> Result<(), IdentityError> {
-    if (supported.min..=supported.max).contains(&version) {
+    if (READABLE_VERSION_MIN..=supported.max).contains(&version) {
         return Ok(());
     }
     Err(IdentityError::AnotherVersion { dir: dir.display().to_string(), version, supported })

@@ -35,7 +35,7 @@ use super::identity::{self, IdentityError, StoredIdentity};
 use crate::cluster::ClusterMember;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
-use crate::net::identity::{PROTOCOL_VERSION_MIN, Versions};
+use crate::net::identity::{READABLE_VERSION_MIN, Versions};
 use crate::raft::RaftStartError;
 use crate::raft::storage::backup::{self, BackupError, BackupHeader, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
@@ -432,7 +432,7 @@ fn read_survivor_identity(data: &Path) -> Result<StoredIdentity, RestoreError> {
     // `check_version` would advise upgrading the old cluster, which is impossible without a
     // majority.
     let version = stored.version;
-    if version < PROTOCOL_VERSION_MIN {
+    if version < READABLE_VERSION_MIN {
         return Err(RestoreError::SurvivorTooOld { dir: data.display().to_string(), version });
     }
     identity::check_version(data, version, Versions::default())?;

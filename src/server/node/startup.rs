@@ -62,8 +62,6 @@ use crate::net::fault::FaultTable;
 use crate::net::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 use crate::net::security::PeerSecurity;
 use crate::net::transport::PeerTransport;
-use crate::raft::formats::v4;
-use crate::raft::types::version_of;
 use crate::raft::{RaftConfig, RaftStartError};
 use crate::service::{Backends, Service, WaitingService};
 
@@ -263,12 +261,7 @@ impl StartingNode {
         let store = self.store.clone();
         let storing = self.env.spawn_blocking(move || store.set_cluster(record));
         let stored = storing.await.map_err(task_error)?;
-        stored?;
-
-        // The handshake shows only that the seed shares a version with this node. The cluster may
-        // still be at an older version, which this node does not support (protocol V2).
-        let version = self.store.current().version;
-        Ok(identity::check_version(&self.config.data, version, self.config.versions)?)
+        Ok(stored?)
     }
 
     /// Opens a member's transport. Also returns the connections of nodes that use it as a seed.
@@ -359,9 +352,7 @@ impl StartingNode {
         let raft = RaftConfig {
             // Node 1 is the coordinator of the bootstrap, and writes the first membership.
             may_bootstrap: identity.node == 1,
-            // The log of version 3 cannot carry the first revision.
-            counts_from_clock: !self.config.counts_from_one
-                && version_of(&identity.members) >= v4::VERSION,
+            counts_from_clock: !self.config.counts_from_one,
             cluster_members: identity.members.clone(),
             meter: self.meter.clone(),
             ..raft_config(&self.config, identity.node, &self.env, &self.budget)

@@ -55,10 +55,6 @@ impl CredentialLog {
         timeout_at(deadline, confirming).await.unwrap_or(Err(FailureReason::Timeout))
     }
 
-    pub fn cluster_version(&self) -> u16 {
-        self.view.cluster_version()
-    }
-
     /// Appends edits if this node still leads in `term`, and waits until they are applied.
     pub async fn write(&self, term: u64, edits: Vec<CredentialEdit>) -> Result<(), CommandFailure> {
         propose_internal(&self.raft, term, &LogCommand::Credentials(edits)).await

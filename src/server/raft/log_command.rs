@@ -5,11 +5,8 @@
 //! those out of the log until every member knows the rule (protocol V2). The encodings are in
 //! [`formats`](super::formats).
 
-use quorate_api::{
-    Command, CredentialName, Guard, LeaseEpoch, LeaseTerms, Meta, Outcome, UnixMillis,
-};
+use quorate_api::{Command, CredentialName, Guard, LeaseEpoch, LeaseTerms, Outcome, UnixMillis};
 
-use super::formats::{v3, v4};
 use crate::credentials::CredentialEdit;
 
 /// Maximum number of leases that expire in one log command.
@@ -107,26 +104,10 @@ impl LogCommand {
 
     /// Returns the lowest cluster version at which every member applies this log command alike.
     pub fn min_version(&self) -> u16 {
-        match self.writes() {
-            _ if matches!(self, Self::Credentials(_)) => v4::VERSION,
-            _ if self.commands().any(|it| it.action.meta().is_some_and(Meta::is_large)) => {
-                v4::VERSION
+        match self {
+            Self::Writes(_) | Self::Expire { .. } | Self::Release { .. } | Self::Credentials(_) => {
+                4
             }
-            []
-            | [
-                Write {
-                    guards: None,
-                    author: None,
-                    epoch: None,
-                    first_revision: None,
-                    keeps_metadata: false,
-                    waits: false,
-                    hides_members: false,
-                    terms: None,
-                    ..
-                },
-            ] => v3::VERSION,
-            _ => v4::VERSION,
         }
     }
 }

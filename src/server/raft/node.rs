@@ -384,6 +384,7 @@ impl RaftNode {
         let Some(applied) = self.handles.view.now().applied else {
             return Err(FailureReason::Starting);
         };
+        self.handles.view.check_version()?;
         if !self.handles.disk.state().capacity.fits_snapshot() {
             return Err(internal_failure(
                 "this server's disk has no room for a snapshot: free up disk space",
@@ -444,8 +445,6 @@ impl RaftNode {
         self.registry.catch_up(&call).await?;
 
         let table = self.handles.view.now().table.clone();
-        // Read after the table, so that the format has room for all that the table contains.
-        let version = self.handles.view.cluster_version();
         let revision = table.revision();
         let term = self.handles.raft.metrics().borrow_watched().current_term;
         let cluster = self.handles.transport.identity().cluster.clone();
@@ -455,8 +454,7 @@ impl RaftNode {
         // running if this request times out.
         let env = self.handles.env.clone();
         let drafting = env.spawn_blocking(move || {
-            BackupDraft::new(RELEASE, &cluster, version, table, term, at)
-                .map(|draft| (draft, permit))
+            BackupDraft::new(RELEASE, &cluster, table, term, at).map(|draft| (draft, permit))
         });
         let Ok(joined) = timeout_at(deadline, drafting).await else {
             return Err(FailureReason::Timeout);

@@ -38,17 +38,10 @@ const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 pub struct Proposal(Bytes);
 
 impl Proposal {
-    /// Encodes a log command for a cluster with this version, or returns `None` if it is longer
-    /// than [`LOG_COMMAND_LEN_MAX`]. A log command that needs a later version gets that version's
-    /// format, which the leader rejects unless the cluster has been upgraded meanwhile.
-    pub fn encode(log_command: &LogCommand, cluster_version: u16) -> Option<Self> {
+    /// Encodes a log command, or returns `None` if it is longer than [`LOG_COMMAND_LEN_MAX`].
+    pub fn encode(log_command: &LogCommand) -> Option<Self> {
         let mut bytes = Vec::with_capacity(LOG_COMMAND_LEN_USUAL);
-        if cluster_version.max(log_command.min_version()) >= v4::VERSION {
-            v4::log::encode(log_command, &mut bytes);
-        } else {
-            v3::log::encode(log_command, &mut bytes);
-        }
-
+        v4::log::encode(log_command, &mut bytes);
         if bytes.len() > LOG_COMMAND_LEN_MAX {
             return None;
         }
@@ -134,28 +127,21 @@ impl Proposal {
 
     /// Returns the number of commands if this is a batch, without decoding them.
     pub fn batch_len(&self) -> Option<usize> {
-        match v4::log::Header::of(&self.0) {
-            Some(header) if header.commands > 1 => Some(header.commands.into()),
-            Some(_) => None,
-            None => v3::log::batch_len(&self.0),
-        }
+        let commands = v4::log::Header::of(&self.0)?.commands;
+        (commands > 1).then_some(commands.into())
     }
 
-    /// Merges adjacent single commands of the same format, so that they share a log entry (protocol
+    /// Merges adjacent single commands of the same version, so that they share a log entry (protocol
     /// C9). Returns the resulting proposals in order, each with the number of original proposals
     /// that it contains.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
-        let can_merge = |one: &Self, other: &Self| {
-            v4::log::can_merge(&one.0, &other.0) || v3::log::can_merge(&one.0, &other.0)
-        };
         let merge = |run: &[Self]| {
-            let entries = run.iter().map(|proposal| &proposal.0[..]);
-            let merged = v4::log::merge(entries.clone()).or_else(|| v3::log::merge(entries));
-            Self(merged.expect("all are single commands of one format").into())
+            let merged = v4::log::merge(run.iter().map(|proposal| &proposal.0[..]));
+            Self(merged.expect("all are single commands of one version").into())
         };
 
         proposals
-            .chunk_by(can_merge)
+            .chunk_by(|one, other| v4::log::can_merge(&one.0, &other.0))
             .map(|run| match run {
                 [only] => (only.clone(), 1),
                 _ => (merge(run), run.len()),
@@ -192,8 +178,6 @@ mod tests {
     use super::*;
     use crate::raft::log_command::Write;
 
-    const VERSIONS: [u16; 2] = [v3::VERSION, v4::VERSION];
-
     fn command(action: Action) -> Command {
         Command { action, node: 1, at: UnixMillis(0) }
     }
@@ -219,64 +203,33 @@ mod tests {
         let mut writes = Vec::from_iter((0..300).map(|member| leased(None, member)));
         writes.extend([leased(Some("a"), 1), leased(Some("a"), 2), leased(Some("b"), 3)]);
         writes.extend([unleased(&[4]), unleased(&[5]), unleased(&[6, 7]), leased(None, 8)]);
-        let rules = |writes: &[Write]| {
-            let of = |write: &Write| {
-                let rules = (write.by.clone(), write.detaches_members);
-                Vec::from_iter(write.commands.iter().map(|it| (it.clone(), rules.clone())))
-            };
-            Vec::from_iter(writes.iter().flat_map(of))
-        };
+        let encode = |write: &Write| Proposal::encode(&write.clone().into()).unwrap();
+        let joined = Proposal::join(&Vec::from_iter(writes.iter().map(encode)));
 
-        // Version 3 merges only writes that have the same rules. A batch is never merged.
-        let expected: [&[(usize, Option<usize>)]; 2] = [
-            &[(300, Some(300)), (2, Some(2)), (1, None), (2, Some(2)), (1, Some(2)), (1, None)],
-            &[(305, Some(305)), (1, Some(2)), (1, None)],
-        ];
-        for (version, expected) in VERSIONS.into_iter().zip(expected) {
-            let encode = |write: &Write| Proposal::encode(&write.clone().into(), version).unwrap();
-            let joined = Proposal::join(&Vec::from_iter(writes.iter().map(encode)));
-
-            let counts = joined.iter().map(|(entry, count)| (*count, entry.batch_len()));
-            assert_eq!(Vec::from_iter(counts), expected);
-            let decoded = joined.iter().map(|(entry, _)| entry.decode().unwrap());
-            let decoded = Vec::from_iter(decoded.flat_map(|entry| entry.writes().to_vec()));
-            assert_eq!(rules(&decoded), rules(&writes));
-        }
-
-        // During an upgrade, both formats arrive together.
-        let mixed = [3, 4, 4, 3].map(|it| Proposal::encode(&leased(None, 1).into(), it).unwrap());
-        let joined = Proposal::join(&mixed);
-        let joined = joined.iter().map(|(entry, count)| (entry.version(), *count));
-        assert_eq!(Vec::from_iter(joined), [(3, 1), (4, 2), (3, 1)]);
-    }
-
-    #[test]
-    fn v2_an_epoch_is_never_dropped_for_an_older_cluster() {
-        let proposal = Proposal::encode(&with_epoch(7), v3::VERSION).unwrap();
-        assert_eq!((proposal.version(), proposal.decode()), (v4::VERSION, Ok(with_epoch(7))));
+        // A batch is never merged.
+        let counts = joined.iter().map(|(entry, count)| (*count, entry.batch_len()));
+        assert_eq!(Vec::from_iter(counts), [(305, Some(305)), (1, Some(2)), (1, None)]);
+        let decoded = joined.iter().map(|(entry, _)| entry.decode().unwrap());
+        assert_eq!(Vec::from_iter(decoded.flat_map(|entry| entry.writes().to_vec())), writes);
     }
 
     #[test]
     fn a_forwarded_command_cannot_hide_its_version_or_its_length() {
-        let changed = |version, change: fn(&mut Vec<u8>)| {
-            let proposal = Proposal::encode(&vec![join(1, Some("l")); 2].into(), version).unwrap();
+        let changed = |change: fn(&mut Vec<u8>)| {
+            let proposal = Proposal::encode(&vec![join(1, Some("l")); 2].into()).unwrap();
             assert_eq!(proposal.check_forwarded(), Ok(()));
             let mut bytes = proposal.bytes().to_vec();
             change(&mut bytes);
             Proposal::from_bytes(bytes.into()).check_forwarded()
         };
 
-        let pad_tag = |bytes: &mut Vec<u8>| drop(bytes.splice(1..2, [0x81, 0]));
-        assert!(changed(v3::VERSION, pad_tag).is_err());
-        assert!(changed(v4::VERSION, |bytes| bytes[1] = 3).is_err(), "an earlier version");
-        assert!(changed(v4::VERSION, |bytes| bytes[1] = 200).is_err(), "a later version");
-        assert!(changed(v4::VERSION, |bytes| bytes[3] = 1).is_err(), "a single command");
-        for version in VERSIONS {
-            assert!(changed(version, |bytes| bytes.push(b'x')).is_err());
-            assert!(changed(version, |bytes| bytes.truncate(4)).is_err());
-            assert!(changed(version, |bytes| bytes.truncate(1)).is_err());
-            assert!(changed(version, Vec::clear).is_err());
-        }
+        assert!(changed(|bytes| bytes[1] = 3).is_err(), "an earlier version");
+        assert!(changed(|bytes| bytes[1] = 200).is_err(), "a later version");
+        assert!(changed(|bytes| bytes[3] = 1).is_err(), "a single command");
+        assert!(changed(|bytes| bytes.push(b'x')).is_err());
+        assert!(changed(|bytes| bytes.truncate(4)).is_err());
+        assert!(changed(|bytes| bytes.truncate(1)).is_err());
+        assert!(changed(Vec::clear).is_err());
     }
 
     #[test]
@@ -295,11 +248,9 @@ mod tests {
             (with_epoch(EPOCH_MAX + 1), false),
         ];
 
-        for version in VERSIONS {
-            for (index, (log_command, is_valid)) in cases.iter().enumerate() {
-                let proposal = Proposal::encode(log_command, version).unwrap();
-                assert_eq!(proposal.check_forwarded().is_ok(), *is_valid, "{index} at {version}");
-            }
+        for (index, (log_command, is_valid)) in cases.iter().enumerate() {
+            let proposal = Proposal::encode(log_command).unwrap();
+            assert_eq!(proposal.check_forwarded().is_ok(), *is_valid, "case {index}");
         }
     }
 }

@@ -28,7 +28,6 @@ use quorate_api::{
 use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
-use super::formats::v4;
 use super::handles::RaftHandles;
 use super::proposal::Proposal;
 use super::replication::members::{Decision, MembershipChanger};
@@ -103,10 +102,6 @@ impl Registry for RaftRegistry {
         Mode::Cp
     }
 
-    fn cluster_version(&self) -> Option<u16> {
-        Some(self.view.cluster_version())
-    }
-
     /// Returns a random decimal number, so that two nodes are unlikely to choose the same id.
     fn new_lease_id(&self) -> Option<LeaseId> {
         Some(self.env.random().to_string().parse().expect("digits make an id"))
@@ -137,7 +132,7 @@ impl Registry for RaftRegistry {
             return Ok(reply);
         }
 
-        let Some(proposal) = Proposal::encode(&write.into(), self.view.cluster_version()) else {
+        let Some(proposal) = Proposal::encode(&write.into()) else {
             return Err(rejected("the command is too long for the log"));
         };
         let result = self.execute_proposal(proposal, options).await?.pop();
@@ -154,7 +149,7 @@ impl Registry for RaftRegistry {
         }
 
         if let Outcome::LeaseCreated { .. } = outcome {
-            return Ok(self.lease_reply_at(revision, outcome));
+            return Ok(lease_reply_at(revision, outcome));
         }
         Ok(reply_at(revision, outcome))
     }
@@ -229,7 +224,7 @@ impl Registry for RaftRegistry {
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
         let defers_release = false;
         let write = self.write(commands, defers_release, options);
-        let Some(proposal) = Proposal::encode(&write.into(), self.view.cluster_version()) else {
+        let Some(proposal) = Proposal::encode(&write.into()) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
 
@@ -253,7 +248,7 @@ impl Registry for RaftRegistry {
 
         match self.execute_at_leader(ForwardRequest::KeepAlive(request), options).await? {
             ForwardReply::KeptAlive { leases, revision } if leases.iter().any(Result::is_ok) => {
-                Ok(self.lease_reply_at(revision, leases))
+                Ok(lease_reply_at(revision, leases))
             }
             ForwardReply::KeptAlive { leases, revision } => Ok(reply_at(revision, leases)),
             _ => Err(unexpected_reply()),
@@ -314,9 +309,7 @@ impl RaftRegistry {
         let may_be_first = self.counts_from_clock && self.view.now().table.revision() == 0;
         let first_revision = may_be_first.then(|| self.env.clock.wall().as_micros() as u64);
 
-        // Before the upgrade, neither a queue nor a history exists, as on the servers of version 3.
-        let has_version_4 = self.view.cluster_version() >= v4::VERSION;
-        let needs_author = has_version_4 && write.commands.iter().any(may_end_name);
+        let needs_author = write.commands.iter().any(may_end_name);
 
         Write {
             author: needs_author.then(|| Author { credential: options.author.clone() }),
@@ -324,7 +317,7 @@ impl RaftRegistry {
             first_revision,
             defers_release,
             keeps_metadata: options.keeps_metadata,
-            waits: options.waits && has_version_4,
+            waits: options.waits,
             hides_members: options.hides_members,
             terms: options.terms.clone(),
             ..write
@@ -348,16 +341,6 @@ impl RaftRegistry {
 
         let table = &self.view.now().table;
         Ok(table.repeated_wait(write).map(|outcome| reply_at(table.revision(), outcome)))
-    }
-
-    /// Returns a reply about leases that were alive at this revision. The revision serves as their
-    /// incarnation, which also tells the client that the cluster enforces epochs (protocol C6).
-    fn lease_reply_at<T>(&self, revision: u64, value: T) -> Reply<T> {
-        let mut reply = reply_at(revision, value);
-        if self.view.cluster_version() >= v4::VERSION {
-            reply.provenance.incarnation = Some(revision);
-        }
-        reply
     }
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
@@ -517,6 +500,11 @@ impl RaftRegistry {
 
 /// The table and its limits, for the rest of the node.
 impl RaftRegistry {
+    /// Fails while the cluster has a version that this release only reads (protocol V3).
+    pub(crate) fn check_version(&self) -> Result<(), FailureReason> {
+        self.view.check_version()
+    }
+
     /// Returns the usage of the table, and its limits as far as this node knows them.
     pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
         self.leader.admission().table_usage()
@@ -592,6 +580,14 @@ fn check_batch(actions: &[Action]) -> Result<(), CommandFailure> {
 /// Returns the reply to a write or a keep-alive that the leader executed at this revision.
 fn reply_at<T>(revision: u64, value: T) -> Reply<T> {
     Reply { value, revision: Revision::Cp(revision), provenance: Provenance::default() }
+}
+
+/// Returns a reply about leases that were alive at this revision, which serves as their incarnation
+/// (protocol C6).
+fn lease_reply_at<T>(revision: u64, value: T) -> Reply<T> {
+    let mut reply = reply_at(revision, value);
+    reply.provenance.incarnation = Some(revision);
+    reply
 }
 
 /// Returns the failure for results that do not match their request, which may have been applied.

@@ -49,7 +49,7 @@ use super::storage::log::fault::DiskFaultSwitch;
 use super::storage::log::store::{CloseSignal, LogStore};
 use super::storage::snapshot::SnapshotStore;
 use super::storage::trim::Trimmer;
-use super::types::TypeConfig;
+use super::types::{TypeConfig, version_of};
 use crate::feed::Feed;
 use crate::net::connection::Connection;
 use crate::net::identity::Purpose;
@@ -211,6 +211,7 @@ async fn start_consensus(
     let events = Feed::of_events(config.watch_history, config.budget.history());
     let (machine, view) =
         StateMachine::new(snapshots.clone(), durable, events, lease_clock.clone());
+    view.recall_version(version_of(&config.cluster_members));
 
     let starting = Raft::new(node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| explain_start_error(error, &config.data_dir))?;
@@ -383,6 +384,7 @@ fn spawn_maintenance(
         spawn(leases.run()),
         spawn(measure_links(raft.clone(), leadership.clone(), transport.clone())),
         spawn(Standby::new(handles, router.clone()).run()),
+        spawn(changer.clone().raise_old_version()),
         spawn(changer.clone().finish_changes()),
         spawn(changer.clone().update_addresses()),
         spawn(autopilot.run()),

@@ -18,7 +18,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
@@ -35,6 +35,7 @@ use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, 
 use super::waiting_requests::WaitingRequests;
 use crate::credentials::ClusterCredentials;
 use crate::feed::Feed;
+use crate::net::identity::{PROTOCOL_VERSION_MIN, READABLE_VERSION_MIN};
 use crate::panics;
 use crate::raft::log_command::CommandResult;
 use crate::raft::table::{Events, Table};
@@ -47,6 +48,11 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 const APPLY_BATCH_LEN_MAX: usize = 512;
 /// A batch also ends once its entries have reached this many bytes.
 const APPLY_BATCH_BYTES_MAX: usize = 1024 * 1024;
+
+/// Returns whether this release reads the formats of a cluster version, but cannot write them.
+pub fn is_only_read(version: u16) -> bool {
+    (READABLE_VERSION_MIN..PROTOCOL_VERSION_MIN).contains(&version)
+}
 
 /// The table as of one log entry.
 #[derive(Clone, Default)]
@@ -77,6 +83,8 @@ pub struct StateView {
     events: Feed<ChangeSet>,
     waiting_requests: WaitingRequests,
     membership: watch::Receiver<Arc<Membership>>,
+    /// The highest cluster version that this node knows of, for the path of every request.
+    known_version: Arc<AtomicU16>,
     credentials: watch::Receiver<Arc<ClusterCredentials>>,
     snapshot_wanted: Arc<AtomicBool>,
     failure: watch::Receiver<Option<String>>,
@@ -99,9 +107,22 @@ impl StateView {
         self.credentials.clone()
     }
 
-    /// Returns the cluster version that this node has applied, or 0 before the first membership.
-    pub fn cluster_version(&self) -> u16 {
-        self.membership.borrow().version()
+    /// Records a cluster version that this node had reached before its restart, so that the replay
+    /// of older entries does not make [`check_version`](Self::check_version) fail.
+    pub fn recall_version(&self, version: u16) {
+        self.known_version.fetch_max(version, Ordering::Relaxed);
+    }
+
+    /// Fails while the cluster has a version that this release only reads (protocol V3).
+    pub fn check_version(&self) -> Result<(), FailureReason> {
+        let version = self.known_version.load(Ordering::Relaxed);
+        if is_only_read(version) {
+            return Err(FailureReason::Internal(format!(
+                "the cluster has version {version}, and this release serves cp from version \
+                 {PROTOCOL_VERSION_MIN} on: run `quorate cluster upgrade`"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns why this node cannot apply the next log entry, or `None` if it can.
@@ -166,6 +187,7 @@ pub struct StateMachine {
     table: Table,
     applied: Option<LogId>,
     membership: watch::Sender<Arc<Membership>>,
+    known_version: Arc<AtomicU16>,
     credentials: watch::Sender<Arc<ClusterCredentials>>,
     published: Arc<ArcSwap<PublishedState>>,
     next_index: watch::Sender<u64>,
@@ -197,6 +219,7 @@ impl StateMachine {
             table: Table::default(),
             applied: None,
             membership: watch::Sender::new(Arc::default()),
+            known_version: Arc::default(),
             credentials: watch::Sender::default(),
             published: Arc::default(),
             next_index: watch::Sender::new(0),
@@ -215,6 +238,7 @@ impl StateMachine {
             events: machine.events.clone(),
             waiting_requests: machine.waiting_requests.clone(),
             membership: machine.membership.subscribe(),
+            known_version: machine.known_version.clone(),
             credentials: machine.credentials.subscribe(),
             snapshot_wanted: machine.snapshot_wanted.clone(),
             failure: machine.failure.subscribe(),
@@ -256,7 +280,9 @@ impl StateMachine {
 
         // The membership goes first, so that it is never older than the state that a reader sees.
         for stored in memberships {
-            self.membership.send_modify(|membership| Arc::make_mut(membership).follow(stored));
+            let mut membership = Membership::clone(&self.membership.borrow());
+            membership.follow(stored);
+            self.publish_membership(membership);
         }
         if let Some(revision) = events.first_revision {
             self.events.begin_at(revision + 1);
@@ -324,6 +350,11 @@ impl StateMachine {
         self.failure.send_replace(Some(format!("log entry {index} cannot be applied: {reason}")));
     }
 
+    fn publish_membership(&self, membership: Membership) {
+        self.known_version.fetch_max(membership.version(), Ordering::Relaxed);
+        self.membership.send_replace(Arc::new(membership));
+    }
+
     /// Makes the table visible to readers, and then wakes the tasks that wait for a newer state.
     fn publish(&mut self) {
         let state = PublishedState { table: self.table.clone(), applied: self.applied };
@@ -386,6 +417,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        // A member of an older release may be unable to read the snapshot (protocol V3).
+        if is_only_read(self.membership.borrow().version()) {
+            return None;
+        }
+
         let is_being_sent = self.snapshots.is_being_read();
         let is_wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
         let is_up_to_date = self
@@ -442,8 +478,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         self.table = table;
         self.applied = meta.last_log_id;
-        let membership = Membership { stored: meta.last_membership.clone(), removed };
-        self.membership.send_replace(Arc::new(membership));
+        self.publish_membership(Membership { stored: meta.last_membership.clone(), removed });
         self.publish();
 
         // There are no events for the changes that the snapshot skips, so watchers must resync.

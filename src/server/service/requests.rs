@@ -14,9 +14,9 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, LeaseTerms, Mode,
-    Name, NameHistory, Outcome, Owner, Page, Query, QueryResult, Recipient, Rejection, Reply,
-    Revision, WatchRequest,
+    Action, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, LeaseTerms, Mode, Name,
+    NameHistory, Outcome, Owner, Query, QueryResult, Recipient, Rejection, Reply, Revision,
+    WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -104,25 +104,6 @@ impl WriteOptions {
 }
 
 impl Service {
-    /// Returns whether the version of the cluster is certainly below 4.
-    pub async fn lacks_version_4(
-        &self,
-        caller: &Principal,
-        deadline: Instant,
-    ) -> Result<bool, Forbidden> {
-        caller.lease_scope()?;
-        let registry = self.registry(Mode::Cp);
-        let is_old = || registry.cluster_version().is_some_and(|version| version < 4);
-        if !is_old() {
-            return Ok(false);
-        }
-
-        // This node may have yet to apply the upgrade, which it does before a linearizable read.
-        let page = Page { limit: 1, ..Default::default() };
-        let options = QueryOptions::new(deadline, Consistency::Linearizable);
-        Ok(registry.query(Query::Groups { page }, &options).await.is_ok() && is_old())
-    }
-
     /// Applies one command. The credential in a command about a lease is replaced by the client's.
     pub async fn execute(
         &self,

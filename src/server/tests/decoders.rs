@@ -13,7 +13,6 @@ use test_kit::allocations::{LARGEST, Recording, largest_allocation};
 use test_kit::golden::Golden;
 
 use crate::net::connection::{FRAME_LEN_MAX, read_frame};
-use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{self, SmallRequest};
@@ -81,7 +80,7 @@ fn commands(count: usize) -> Vec<Command> {
 
 /// Returns an encoded `ap` message of each kind.
 fn gossip() -> Vec<Vec<u8>> {
-    Golden::new("ap/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION_MIN).samples("Message::")
+    Golden::new("ap/protocol", "PROTOCOL_VERSION", 3).samples("Message::")
 }
 
 #[test]
@@ -89,7 +88,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     assert_eq!(excess(&gossip(), |bytes| drop(black_box(Envelope::decode(bytes)))), None, "gossip");
 
     let entry = |at: u64| {
-        let proposal = Proposal::encode(&LogCommand::from(commands(3)), PROTOCOL_VERSION).unwrap();
+        let proposal = Proposal::encode(&LogCommand::from(commands(3))).unwrap();
         openraft::entry::RaftEntry::new(
             LogId::new_term_index(1, at),
             openraft::EntryPayload::Normal(proposal),
@@ -117,9 +116,8 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
 
     let steps =
         [LogCommand::from(commands(5)), LogCommand::Expire { leases: vec![3; 40], at: None }];
-    let steps = Vec::from_iter((PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).flat_map(|version| {
-        steps.each_ref().map(|step| Proposal::encode(step, version).unwrap().bytes().to_vec())
-    }));
+    let mut steps = steps.map(|step| Proposal::encode(&step).unwrap().bytes().to_vec()).to_vec();
+    steps.extend(Golden::new("cp/step", "cluster version", 4).samples("Step::"));
 
     let decode = |bytes: &[u8]| {
         black_box(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().is_ok());
@@ -161,8 +159,8 @@ fn tables() -> Vec<Vec<u8>> {
         }
     }
     let content = SnapshotContent { table, ..SnapshotContent::default() };
-    let versions = PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION;
-    versions.map(|version| snapshot_format::encode_to_vec(&content, version)).collect()
+    let of_version_3 = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", 6).sample("a table");
+    vec![snapshot_format::encode_to_vec(&content), of_version_3]
 }
 
 #[test]

@@ -60,6 +60,25 @@ impl Golden {
         cases.map(|(_, hex)| from_hex(hex)).collect()
     }
 
+    /// Returns the golden bytes of the case with this label.
+    pub fn sample(&self, label: &str) -> Vec<u8> {
+        self.find(label).unwrap_or_else(|| panic!("{} lacks {label}", self.path.display()))
+    }
+
+    fn find(&self, label: &str) -> Option<Vec<u8>> {
+        let prefix = format!("{}: ", recorded_label(label));
+        let golden = fs::read_to_string(&self.path).unwrap_or_default();
+        golden.lines().find_map(|line| line.strip_prefix(&prefix)).map(from_hex)
+    }
+
+    /// Accepts the cases whose labels begin with this prefix, which no release reads any longer.
+    pub fn retire(&mut self, prefix: &str) {
+        let golden = fs::read_to_string(&self.path).unwrap();
+        for line in golden.lines().filter(|line| line.starts_with(prefix)) {
+            writeln!(self.lines, "{line}").unwrap();
+        }
+    }
+
     /// Records this build's encoding of a case. Returns the golden bytes, for the caller to decode.
     pub fn bytes(&mut self, label: &str, written: &[u8]) -> Vec<u8> {
         let prefix = format!("{}: ", recorded_label(label));
@@ -68,12 +87,8 @@ impl Golden {
             "two cases are called {label}"
         );
         writeln!(self.lines, "{prefix}{}", to_hex(written)).unwrap();
-        let golden = fs::read_to_string(&self.path).unwrap_or_default();
         // `check` fails for a case that the file lacks.
-        golden
-            .lines()
-            .find_map(|line| line.strip_prefix(&prefix))
-            .map_or_else(|| written.to_vec(), from_hex)
+        self.find(label).unwrap_or_else(|| written.to_vec())
     }
 
     /// Encodes each value, and decodes its golden bytes. Values are compared by their `Debug`

@@ -29,7 +29,6 @@ use quorate_server::internals::net::{
     Connection, FaultTable, Hello, NodeIdentity, NodeInfo, PeerTransport, Purpose, encode_frame,
     to_payload,
 };
-use quorate_server::internals::raft::PROTOCOL_VERSION;
 use quorate_server::internals::raft::{
     AppendResponse, ForwardRequest, LogCommand, LogId, Proposal, RaftRequest, RaftResponse,
     SmallRequest, Vote, forward, rpc,
@@ -287,7 +286,7 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
     let step = LogCommand::from(vec![Command { action: register, node: LIAR, at: UnixMillis(0) }]);
     let lease = || "1".parse::<LeaseId>().unwrap();
     let requests = [
-        ForwardRequest::Command { proposal: Proposal::encode(&step, PROTOCOL_VERSION).unwrap() },
+        ForwardRequest::Command { proposal: Proposal::encode(&step).unwrap() },
         ForwardRequest::ReadIndex,
         ForwardRequest::TransferLead { to: Some(2) },
         ForwardRequest::KeepAlive(KeepAlive { leases: vec![lease()], ..KeepAlive::default() }),

@@ -67,7 +67,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     let (actions, guards) = read_batch(&request, body)?;
     let is_guarded = guards.is_some();
     let preconditions = Preconditions { epoch: request.read_epoch(&actions)?, guards, terms: None };
-    request.check_version(&actions, &preconditions, options).await?;
+    request.check_large_meta(&actions)?;
     let retry = Retry::for_actions(&actions, &preconditions);
 
     let caller = request.caller();

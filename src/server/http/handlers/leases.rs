@@ -120,7 +120,6 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let actions = slice::from_ref(&action);
     let terms = read_terms(request.mode, linger_ms, heir)?;
     let preconditions = Preconditions { epoch: request.read_epoch(actions)?, guards: None, terms };
-    request.check_version(actions, &preconditions, options).await?;
 
     let retry = Retry::for_actions(actions, &preconditions);
     match request

@@ -210,7 +210,7 @@ async fn unregister(request: HttpRequest) -> HandlerResult {
 fn history_route() -> Route {
     Route::get("/names/{name}/history", history)
         .named("names", "history", "`cp`: returns who has held a name, and why that ended.")
-        .description("Only grants that had a lease are recorded, from cluster version 4 on.")
+        .description("Only grants that had a lease are recorded.")
         .params(&[NAME])
         .params(LIST_OPTIONS)
         .json_response::<HistoryBody>(200, "The past grants, and the current one.")
@@ -225,11 +225,6 @@ async fn history(request: HttpRequest) -> HandlerResult {
     if request.mode == Mode::Ap {
         return Err(RequestError::malformed(
             "only cp keeps a history, because ap has no order of grants: watch the name instead",
-        ));
-    }
-    if request.service().lacks_version_4(request.caller(), options.deadline).await? {
-        return Err(RequestError::malformed(
-            "a history is kept from cluster version 4 on: run `quorate cluster upgrade`",
         ));
     }
 

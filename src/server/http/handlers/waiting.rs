@@ -74,7 +74,7 @@ impl HttpRequest {
         };
         let epoch = self.read_epoch(slice::from_ref(&action))?;
         let preconditions = Preconditions { epoch, ..Preconditions::default() };
-        self.check_version(slice::from_ref(&action), &preconditions, options).await?;
+        self.check_large_meta(slice::from_ref(&action))?;
         let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
 
         // The limit of streams applies before the write, so that its rejection is `not_applied`. It

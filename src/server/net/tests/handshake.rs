@@ -9,14 +9,14 @@ use crate::Versions;
 use crate::cluster::ClusterMember;
 use crate::net::connection::encode_frame;
 use crate::net::handshake::hello::{Hello, HelloReply};
-use crate::net::identity::{NodeIdentity, NodeInfo, PROTOCOL_VERSION_MIN, Purpose};
+use crate::net::identity::{NodeIdentity, NodeInfo, Purpose};
 use crate::net::link_table::{LinkReport, Measurement};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
 use crate::node::joining::seeds::{EmptyNode, SeedRequest, SeedResponse};
 
 #[test]
 fn the_handshake_has_its_golden_bytes() {
-    let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION_MIN);
+    let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", 3);
 
     // The handshake, with every reply and every purpose of a connection.
     let from =

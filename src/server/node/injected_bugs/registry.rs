@@ -327,10 +327,6 @@ impl Registry for BuggyRegistry {
         self.inner.may_have_issued(revision)
     }
 
-    fn cluster_version(&self) -> Option<u16> {
-        self.inner.cluster_version()
-    }
-
     fn quorum_max(&self) -> Option<usize> {
         self.inner.quorum_max()
     }

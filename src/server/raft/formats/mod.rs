@@ -1,14 +1,15 @@
 //! The encodings of what `cp` stores and forwards: log commands, their results, and the table.
 //!
-//! The rest of the server works with domain types, which may change freely. Each cluster version
-//! has its own types for the disk and the wire, and converts to and from them. A cluster writes the
-//! formats of its version, and reads those of all versions forever (protocol V2).
+//! The rest of the server works with domain types, which may change freely. The formats have their
+//! own types for the disk and the wire, and convert to and from them (protocol V2).
 //!
 //! - [`v4`]: CBOR with numbered fields, which can grow
-//! - [`v3`]: postcard, which is positional and frozen
-//! - [`pieces`]: the stream through which both write and read a snapshot
+//! - [`v3`]: postcard, which is only read
+//! - [`pieces`]: the stream through which a snapshot is written and read
 
 pub mod pieces;
+#[cfg(test)]
+mod tests;
 pub mod v3;
 pub mod v4;
 

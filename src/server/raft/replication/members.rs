@@ -14,8 +14,8 @@
 //! entry 2    voters {1, 2, 3, 4}
 //! ```
 //!
-//! Two background tasks are here too. One appends the second entry if a leader has failed between
-//! the two. The other records the new address of a member that has moved.
+//! Three background tasks are here too. They raise a version that this release only reads, append
+//! the second entry if a leader has failed between the two, and record the new address of a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,16 +32,17 @@ use tokio::time::{Instant, timeout_at};
 
 use super::plan::{
     Changes, Plan, Planned, plan_addition, plan_promotion, plan_removal, plan_transfer,
-    plan_upgrade,
+    plan_upgrade, set_version,
 };
 use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::fitness::MemberHealth;
 use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
 use crate::raft::handles::RaftHandles;
 use crate::raft::requests::reads::Reads;
 use crate::raft::requests::router::Router;
-use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::state_machine::{Raft, StateView, is_only_read};
 use crate::raft::types::{LogId, Membership, RaftMembership, StoredMembership, TypeConfig};
 use crate::registry::{CommandFailure, QueryOptions};
 
@@ -348,6 +349,29 @@ impl MembershipChanger {
 
 /// The changes that a leader makes in the background.
 impl MembershipChanger {
+    /// Raises a version that this release only reads, once this node leads (protocol V3). It asks
+    /// no member, because one that lacks the next version cannot connect to this node anyway.
+    pub async fn raise_old_version(self: Arc<Self>) {
+        loop {
+            let membership = self.view.membership().borrow().clone();
+            if membership.version() >= PROTOCOL_VERSION_MIN {
+                return;
+            }
+
+            if is_only_read(membership.version())
+                && !membership.is_joint()
+                && self.leadership.leader() == KnownLeader::ThisNode
+                && let Ok(_guard) = self.change_lock.try_lock()
+            {
+                let deadline =
+                    Instant::now() + self.timing.election_max * BACKGROUND_CHANGE_ELECTIONS;
+                let raise = set_version(&membership, PROTOCOL_VERSION_MIN);
+                self.propose_change(raise, &membership.stored, deadline).await;
+            }
+            tokio::time::sleep(self.timing.heartbeat).await;
+        }
+    }
+
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.
     pub async fn finish_changes(self: Arc<Self>) {
         let mut memberships = self.view.membership();

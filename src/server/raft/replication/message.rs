@@ -179,7 +179,7 @@ enum RequestHead {
 #[derive(Serialize, Deserialize)]
 enum ResponseRecord {
     Appended,
-    /// A list of [`HintRecord`]s may follow, which servers of version 3 ignore.
+    /// A list of [`HintRecord`]s may follow.
     Conflict,
     HigherVote(#[serde(with = "as_record")] Vote),
     Voted {

@@ -218,10 +218,15 @@ pub(super) fn plan_upgrade(
         ));
     }
 
-    let raised =
-        members.iter().map(|(id, member)| (*id, ClusterMember { version, ..member.clone() }));
     let upgraded = MembershipOutcome::Version { version, now: true };
-    Ok(Plan::Propose(ChangeMembers::SetNodes(raised.collect()), upgraded))
+    Ok(Plan::Propose(set_version(membership, version), upgraded))
+}
+
+/// Returns the change that gives the cluster this version.
+pub(super) fn set_version(membership: &Membership, version: u16) -> Changes {
+    let mut members = membership.records();
+    members.values_mut().for_each(|member| member.version = version);
+    ChangeMembers::SetNodes(members)
 }
 
 fn check_is_member(node: NodeId, membership: &Membership) -> Result<(), MembershipRejection> {

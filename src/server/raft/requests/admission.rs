@@ -117,7 +117,7 @@ impl CommandAdmission {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<ProposalPermit, CommandFailure> {
-        self.check_version(proposal)?;
+        check_version(&self.raft, proposal)?;
 
         // Usually there is space everywhere, and the command does not wait.
         let table_space = self.reserve_table_space(proposal)?;
@@ -151,23 +151,6 @@ impl CommandAdmission {
         // The table may have grown meanwhile, or a disk may have filled up.
         let table_space = self.reserve_table_space(proposal)?;
         Ok((permit?, table_space))
-    }
-
-    /// Rejects a log command that some member may be unable to apply (protocol V2).
-    fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
-        if proposal.version() <= PROTOCOL_VERSION_MIN {
-            return Ok(());
-        }
-
-        // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
-        let metrics = self.raft.server_metrics();
-        let allowed = version_of(metrics.borrow_watched().membership_config.nodes());
-        if proposal.version() > allowed {
-            let reason =
-                "this command needs a higher cluster version: run `quorate cluster upgrade`";
-            return Err(rejected(reason));
-        }
-        Ok(())
     }
 
     /// Sets aside the space by which a log command may grow the table, or rejects the command if it
@@ -251,6 +234,22 @@ impl CommandAdmission {
     pub fn forwarded_permits(&self) -> usize {
         FORWARDED_PERMITS - self.forwarded.available_permits()
     }
+}
+
+/// Rejects a log command that some member may be unable to apply (protocol V2).
+pub fn check_version(raft: &Raft, proposal: &Proposal) -> Result<(), CommandFailure> {
+    // A follower of an older release has yet to apply the upgrade, after which a retry succeeds.
+    if proposal.version() < PROTOCOL_VERSION_MIN {
+        return Err(CommandFailure::NotApplied(FailureReason::NoLeader));
+    }
+
+    // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
+    let allowed = version_of(raft.server_metrics().borrow_watched().membership_config.nodes());
+    if proposal.version() > allowed {
+        let reason = "this command needs a higher cluster version: run `quorate cluster upgrade`";
+        return Err(rejected(reason));
+    }
+    Ok(())
 }
 
 /// Returns the failure for a command that is invalid, and was therefore not proposed.

@@ -24,13 +24,14 @@ use std::sync::{Arc, RwLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt, join_all};
+use futures_util::future::join_all;
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batcher::{BatchLimits, Batcher};
+use super::frozen::{Freeze, Frozen, Thaw};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::connection::Connection;
@@ -38,7 +39,6 @@ use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
 use crate::net::transport::{DIAL_TIMEOUT, PeerTransport};
 use crate::raft::election::contacts::Contacts;
-use crate::raft::formats::v3::types::{Freeze, Frozen, Thaw};
 use crate::raft::formats::v4;
 use crate::raft::log_command::CommandResult;
 use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
@@ -80,8 +80,8 @@ pub enum ForwardRequest {
 /// The leader's response to a request that it has executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardReply {
-    /// The result of each command of a write. On the wire, only for a proposal of version 3.
-    Applied(#[serde(with = "Frozen")] Vec<CommandResult>),
+    /// A position on the wire that cluster version 3 has used.
+    Unused,
     /// The read index.
     Index(u64),
     /// The result of a leadership transfer.
@@ -94,9 +94,8 @@ pub enum ForwardReply {
     },
     /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.
     Lease { index: u64, left_ms: Option<u64> },
-    /// `Applied` for a proposal of any later version. It exists only on the wire, because
-    /// [`decode_results`] converts it back.
-    AppliedV4(#[serde(with = "v4::results")] Vec<CommandResult>),
+    /// The result of each command of a write.
+    Applied(#[serde(with = "v4::results")] Vec<CommandResult>),
 }
 
 /// The result of a request to the leader.
@@ -402,12 +401,7 @@ pub fn encode_results(results: &[ForwardResult]) -> Bytes {
 /// Decodes a response. Its strings come from the leader's table, and are not validated again.
 pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
     let results: Vec<Result<_, _>> = committed::decode(|| postcard::from_bytes(bytes).ok())?;
-    let results = results.into_iter().map(|result| match result {
-        Ok(ForwardReply::AppliedV4(results)) => Ok(ForwardReply::Applied(results)),
-        Ok(reply) => Ok(reply),
-        Err(Thaw(failure)) => Err(failure),
-    });
-    Some(results.collect())
+    Some(results.into_iter().map(|result| result.map_err(|Thaw(failure)| failure)).collect())
 }
 
 /// Returns the number of lease ids and fencing tokens in a keep-alive.
@@ -431,17 +425,7 @@ pub async fn serve<Respond, Responding>(
 
         // The requests run concurrently, so that the leader can combine them into one log entry or
         // one keep-alive round.
-        let results = join_all(requests.into_iter().map(|request| {
-            // A peer that has written the format of version 4 also reads it (protocol V1).
-            let is_v4 = matches!(
-                &request,
-                ForwardRequest::Command { proposal } if proposal.version() >= v4::VERSION
-            );
-            respond(request, deadline).map(move |result| match result {
-                Ok(ForwardReply::Applied(results)) if is_v4 => Ok(ForwardReply::AppliedV4(results)),
-                other => other,
-            })
-        }));
+        let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
         Some(async move { encode_results(&results.await) })
     };
 

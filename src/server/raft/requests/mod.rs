@@ -2,6 +2,7 @@
 //!
 //! - [`router`]: finds the leader, and retries while the leadership changes
 //! - [`forward`]: requests from a follower to the leader
+//! - [`frozen`]: the encoding of forwarded keep-alives, and of failures
 //! - [`batcher`]: combines concurrent requests into batches
 //! - [`leader`]: hands each request at the leader to the part that executes it
 //! - [`admission`]: what the leader checks before it proposes a command
@@ -16,6 +17,7 @@
 pub mod admission;
 pub mod batcher;
 pub mod forward;
+pub mod frozen;
 pub mod history;
 pub mod leader;
 pub mod propose;

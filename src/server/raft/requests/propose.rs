@@ -18,14 +18,13 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{FailureReason, injected};
 use tokio::time::Instant;
 
-use super::admission::rejected;
+use super::admission::{check_version, rejected};
 use super::batcher::{BatchLimits, Batcher, until_deadline};
 use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
@@ -33,7 +32,6 @@ use crate::raft::election::leadership::Leadership;
 use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::state_machine::Raft;
-use crate::raft::types::version_of;
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a log entry's commands, or one failure for all.
@@ -173,10 +171,10 @@ pub async fn propose_internal(
     log_command: &LogCommand,
 ) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
-    let version = version_of(raft.server_metrics().borrow_watched().membership_config.nodes());
-    let Some(proposal) = Proposal::encode(log_command, version) else {
+    let Some(proposal) = Proposal::encode(log_command) else {
         return Err(rejected("the change is too long for the log: make it in parts"));
     };
+    check_version(raft, &proposal)?;
 
     // openraft compares the term when it appends the entry. A check here could be outdated by then.
     let (responder, done) = ProgressResponder::complete_only();

@@ -40,7 +40,7 @@ use super::snapshot_format::{self, SnapshotContent};
 use crate::env::Env;
 use crate::env::disk::{is_damage, is_disk_full};
 use crate::raft::formats::pieces::PIECE_LEN_MAX;
-use crate::raft::types::{SnapshotMeta, TypeConfig, version_of};
+use crate::raft::types::{SnapshotMeta, TypeConfig};
 
 /// openraft's pair of a snapshot's metadata and its data.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -300,8 +300,7 @@ impl SnapshotStore {
         content: &SnapshotContent,
     ) -> io::Result<Snapshot> {
         let mut draft = self.draft()?;
-        let cluster_version = version_of(meta.last_membership.nodes());
-        snapshot_format::encode(content, cluster_version, &mut |piece| draft.push(&piece))?;
+        snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
 
         let record = self.publish(meta, &draft)?;
         self.delete_garbage()?;

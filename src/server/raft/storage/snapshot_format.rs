@@ -14,7 +14,7 @@ use crate::raft::formats::{v3, v4};
 use crate::raft::table::Table;
 use crate::raft::types::RemovedNodes;
 
-/// The first byte of a snapshot that a cluster of the newest version writes.
+/// The first byte of a snapshot that this release writes.
 pub const SNAPSHOT_VERSION: u8 = v4::snapshot::FORMAT;
 
 /// The content of a snapshot. openraft keeps the membership beside it.
@@ -25,29 +25,19 @@ pub struct SnapshotContent {
     pub removed: RemovedNodes,
 }
 
-/// Returns the first byte of a snapshot that a cluster with this version writes.
-pub fn format_at(cluster_version: u16) -> u8 {
-    if cluster_version >= v4::VERSION { SNAPSHOT_VERSION } else { v3::snapshot::FORMAT }
-}
-
 /// Returns whether this release reads snapshots that begin with this byte.
 pub fn is_readable(format: u8) -> bool {
     matches!(format, v3::snapshot::FORMAT | v4::snapshot::FORMAT)
 }
 
-/// Encodes the content for a cluster with this version, so that all of its members can read it.
+/// Encodes the content, and passes it to `sink` piece by piece.
 pub fn encode(
     content: &SnapshotContent,
-    cluster_version: u16,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
-    let format = format_at(cluster_version);
     let mut output = PieceWriter::new(sink);
-    output.write(|bytes| bytes.push(format))?;
-    match format {
-        v3::snapshot::FORMAT => v3::snapshot::encode(content, &mut output)?,
-        _ => v4::snapshot::encode(content, &mut output)?,
-    }
+    output.write(|bytes| bytes.push(SNAPSHOT_VERSION))?;
+    v4::snapshot::encode(content, &mut output)?;
     output.finish()
 }
 
@@ -70,10 +60,9 @@ pub fn decode_slice(bytes: &[u8]) -> io::Result<SnapshotContent> {
 
 /// Encodes a snapshot, and joins its pieces.
 #[cfg(test)]
-pub fn encode_to_vec(content: &SnapshotContent, cluster_version: u16) -> Vec<u8> {
+pub fn encode_to_vec(content: &SnapshotContent) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(content, cluster_version, &mut |piece| io::Write::write_all(&mut bytes, &piece))
-        .unwrap();
+    encode(content, &mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
     bytes
 }
 
@@ -98,9 +87,9 @@ mod tests {
         content
     }
 
-    fn pieces(content: &SnapshotContent, version: u16) -> Vec<Bytes> {
+    fn pieces(content: &SnapshotContent) -> Vec<Bytes> {
         let mut pieces = Vec::new();
-        encode(content, version, &mut |piece| {
+        encode(content, &mut |piece| {
             pieces.push(piece);
             Ok(())
         })
@@ -115,46 +104,40 @@ mod tests {
     #[test]
     fn content_is_decoded_regardless_of_how_it_is_split() {
         let content = content(1_000);
-        for version in [v3::VERSION, v4::VERSION] {
-            let pieces = pieces(&content, version);
-            let whole = pieces.concat();
-            assert!(pieces.len() > 3 && pieces.iter().all(|piece| piece.len() <= PIECE_LEN_MAX));
-            assert_eq!(decode(pieces.into_iter().map(Ok)).unwrap(), content);
-            for len in [1, 2, 3, 7, 100, 4_096, whole.len()] {
-                assert_eq!(decode_split(&whole, len).unwrap(), content, "cut into {len}");
-            }
+        let pieces = pieces(&content);
+        let whole = pieces.concat();
+        assert!(pieces.len() > 3 && pieces.iter().all(|piece| piece.len() <= PIECE_LEN_MAX));
+        assert_eq!(decode(pieces.into_iter().map(Ok)).unwrap(), content);
+        for len in [1, 2, 3, 7, 100, 4_096, whole.len()] {
+            assert_eq!(decode_split(&whole, len).unwrap(), content, "cut into {len}");
         }
     }
 
     #[test]
     fn truncated_overlong_and_unknown_content_is_rejected() {
-        for version in [v3::VERSION, v4::VERSION] {
-            let whole = pieces(&content(10), version).concat();
-            for len in 0..whole.len() {
-                assert!(decode_split(&whole[..len], 5).is_err(), "cut at {len}");
-            }
-            for len in [5, whole.len()] {
-                assert!(decode_split(&[&whole[..], b"x"].concat(), len).is_err());
-            }
-            let other = [&[SNAPSHOT_VERSION + 1], &whole[1..]].concat();
-            assert!(decode_slice(&other).unwrap_err().to_string().contains("another version"));
+        let whole = pieces(&content(10)).concat();
+        for len in 0..whole.len() {
+            assert!(decode_split(&whole[..len], 5).is_err(), "cut at {len}");
         }
+        for len in [5, whole.len()] {
+            assert!(decode_split(&[&whole[..], b"x"].concat(), len).is_err());
+        }
+        let other = [&[SNAPSHOT_VERSION + 1], &whole[1..]].concat();
+        assert!(decode_slice(&other).unwrap_err().to_string().contains("another version"));
     }
 
     #[test]
     fn errors_of_reading_and_writing_pieces_are_passed_on() {
         let content = content(1_000);
-        for version in [v3::VERSION, v4::VERSION] {
-            let mut taken = 0;
-            let full = encode(&content, version, &mut |_| {
-                taken += 1;
-                if taken == 3 { Err(io::Error::other("the disk is full")) } else { Ok(()) }
-            });
-            assert_eq!(full.unwrap_err().to_string(), "the disk is full");
+        let mut taken = 0;
+        let full = encode(&content, &mut |_| {
+            taken += 1;
+            if taken == 3 { Err(io::Error::other("the disk is full")) } else { Ok(()) }
+        });
+        assert_eq!(full.unwrap_err().to_string(), "the disk is full");
 
-            let first_two = pieces(&content, version).into_iter().take(2).map(Ok);
-            let torn = first_two.chain([Err(io::Error::other("piece 2 is missing"))]);
-            assert_eq!(decode(torn).unwrap_err().to_string(), "piece 2 is missing");
-        }
+        let first_two = pieces(&content).into_iter().take(2).map(Ok);
+        let torn = first_two.chain([Err(io::Error::other("piece 2 is missing"))]);
+        assert_eq!(decode(torn).unwrap_err().to_string(), "piece 2 is missing");
     }
 }

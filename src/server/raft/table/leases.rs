@@ -85,6 +85,12 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// Returns a lease without entries or terms.
+    pub fn new(number: u64, ttl_ms: u64, credential: Option<CredentialName>) -> Self {
+        let digest = TokenDigest::default();
+        Self { number, ttl_ms, credential, entries: 0, digest, epoch: None, terms: None, end: None }
+    }
+
     pub fn facts(&self) -> LeaseFacts {
         let Self { number, ttl_ms, entries, digest, .. } = *self;
         let facts = LeaseFacts { number, ttl_ms, entries, digest };
@@ -393,19 +399,8 @@ impl Leases {
             self.ended_at.remove(&ended_revision);
         }
 
-        let digest = TokenDigest::default();
-        let lease = Lease {
-            number,
-            ttl_ms,
-            credential,
-            entries: 0,
-            digest,
-            epoch: None,
-            terms: None,
-            end: None,
-        };
         self.ids.insert(&number, &id);
-        self.live.insert(&id, &lease);
+        self.live.insert(&id, &Lease::new(number, ttl_ms, credential));
         debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
     }
 

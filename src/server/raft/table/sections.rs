@@ -119,28 +119,6 @@ impl Table {
         }
         copy.finish(revision)
     }
-
-    /// Returns the number of rows of a section.
-    pub fn section_len(&self, section: Section) -> usize {
-        match section {
-            Section::Names => self.names.len(),
-            Section::Members => self.groups.members.len(),
-            Section::Leases => self.leases.live.len(),
-            Section::LeaseIds => self.leases.ids.len(),
-            Section::Bindings => self.leases.bound.len(),
-            Section::Tokens => self.leases.tokens.len(),
-            Section::Ended => self.leases.ended.len(),
-            Section::EndedAt => self.leases.ended_at.len(),
-            Section::Ending => self.leases.ending.0.len(),
-            Section::Waiters => self.queues.waiters.len(),
-            Section::History => self.history.records.len(),
-        }
-    }
-
-    /// Returns each group with the number of its rows, in the order of those rows.
-    pub fn group_sizes(&self) -> impl Iterator<Item = (Group, u64)> {
-        self.groups.sizes.iter()
-    }
 }
 
 /// A builder of a table from rows, which must be in the order of their keys within each section.

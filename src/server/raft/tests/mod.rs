@@ -19,6 +19,7 @@
 //!
 //! - [`cluster`], [`scenarios`]: restarts, and a node that lags
 //! - [`batch`], [`leases`], [`watch_cluster`]: large batches, and leases with many entries
+//! - [`old_version`]: a cluster whose version this release only reads
 //! - [`load`]: performance targets
 
 mod applying;
@@ -31,6 +32,7 @@ mod load;
 mod log_helpers;
 mod long_entries;
 mod network;
+mod old_version;
 mod openraft_assumptions;
 mod peers;
 mod reads;

@@ -10,7 +10,7 @@ use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
 
 use crate::cluster::ClusterMember;
 use crate::net::connection::FRAME_LEN_MAX;
-use crate::net::identity::{PROTOCOL_VERSION, Purpose};
+use crate::net::identity::Purpose;
 use crate::net::tests::rpc::transport;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
@@ -296,7 +296,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let malformed = Proposal::from_bytes(vec![v4::log::FORMAT, 4, 0, 1, 9, 9].into());
     // No member could apply a command of a later cluster version (protocol V2).
     let command = Command { action: register("next", "a"), node: hostile, at: UnixMillis(0) };
-    let valid = Proposal::encode(&LogCommand::from(vec![command]), PROTOCOL_VERSION).unwrap();
+    let valid = Proposal::encode(&LogCommand::from(vec![command])).unwrap();
     let mut too_new = valid.bytes().to_vec();
     too_new[1] += 1;
     for proposal in [malformed, Proposal::from_bytes(too_new.into())] {

@@ -46,7 +46,7 @@ async fn c11_leases_are_restored_from_a_backup() {
 /// Writes a backup of this table.
 fn write(file: &Path, table: Table) {
     let mut file = File::create(file).unwrap();
-    let draft = BackupDraft::new("0.1.0", "old", 4, table, 3, UnixMillis(0)).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", table, 3, UnixMillis(0)).unwrap();
     draft.write(&mut |piece| file.write_all(&piece)).unwrap();
 }
 
@@ -132,7 +132,7 @@ async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
     let dir = temporary();
     let file = dir.path().join("backup");
     let in_the_year_2200 = UnixMillis(7_260_000_000_000);
-    let draft = BackupDraft::new("0.1.0", "old", 4, Table::default(), 3, in_the_year_2200).unwrap();
+    let draft = BackupDraft::new("0.1.0", "old", Table::default(), 3, in_the_year_2200).unwrap();
     let mut written = File::create(&file).unwrap();
     draft.write(&mut |piece| written.write_all(&piece)).unwrap();
 

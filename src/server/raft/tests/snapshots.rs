@@ -18,7 +18,6 @@ use test_support::own_process::in_own_process;
 use super::log_helpers::{self, Gate, as_killed, directory, entries};
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
-use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::state_machine::StateMachine;
@@ -27,7 +26,7 @@ use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::Events;
-use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote, version_of};
+use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
 use crate::tests::clusters::test_env;
 
@@ -57,8 +56,7 @@ fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
         pieces.push(piece.to_vec());
         Ok(())
     };
-    snapshot_format::encode(content, version_of(meta(0).last_membership.nodes()), &mut take)
-        .unwrap();
+    snapshot_format::encode(content, &mut take).unwrap();
     pieces
 }
 
@@ -294,11 +292,8 @@ fn registration(name: &str) -> Proposal {
         lease: None,
         condition: Condition::Free,
     };
-    Proposal::encode(
-        &LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]),
-        PROTOCOL_VERSION,
-    )
-    .unwrap()
+    Proposal::encode(&LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]))
+        .unwrap()
 }
 
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.

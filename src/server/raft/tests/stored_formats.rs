@@ -1,4 +1,4 @@
-//! The bytes of snapshots, backups and data directories, which are compared with
+//! The bytes of backups and data directories, which are compared with
 //! `tests/data/golden/cp/`. The cases are those of `formats.rs`.
 
 use std::fs;
@@ -8,19 +8,14 @@ use data_encoding::HEXLOWER;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
-use quorate_api::{EndReason, Token, UnixMillis};
+use quorate_api::UnixMillis;
 use test_kit::golden::Golden;
-use test_kit::variants;
+use test_kit::root;
 use test_support::temporary;
 
-use super::formats::{
-    add_frozen, id, join, log_entries, proposal, snapshot_content, snapshot_meta, table,
-    waiter_and_past_holder, with_epoch,
-};
+use super::formats::{id, log_entries, proposal, snapshot, snapshot_meta};
 use super::log_helpers::{all, close, open, open_with};
 use crate::env::system_disk::SystemDisk;
-use crate::raft::formats::{v3, v4};
-use crate::raft::log_command::LogCommand;
 use crate::raft::proposal::Proposal;
 use crate::raft::storage::backup::{self, BackupDraft};
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
@@ -28,50 +23,23 @@ use crate::raft::storage::log::gap_check::{GapCheck, LogEnd};
 use crate::raft::storage::log::layout::{DATA_FORMAT, WAL_GENERATION};
 use crate::raft::storage::log::wal::Wal;
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::Events;
+use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION};
 use crate::raft::types::{LogEntry, Vote};
 use crate::tests::clusters::test_env;
 
 #[test]
-fn snapshots_and_backups_have_their_golden_bytes() {
-    for version in [v3::VERSION, v4::VERSION] {
-        let mut content = snapshot_content();
-        if version >= v4::VERSION {
-            let unchanged = with_epoch(join("m", Some("w1"))).into();
-            content.table.apply_log_command(&unchanged, &mut Events::default());
-            assert_ne!(content.table, table(), "the epoch is recorded");
-            for write in waiter_and_past_holder() {
-                content.table.apply_log_command(&write.into(), &mut Events::default());
-            }
+fn backups_have_their_golden_bytes() {
+    for format in [6, SNAPSHOT_VERSION] {
+        let table = snapshot_format::decode_slice(&snapshot(format, "a table")).unwrap().table;
+        if format == SNAPSHOT_VERSION {
+            let mut written = Vec::new();
+            let draft = BackupDraft::new("0.1.0", "blue", table.clone(), 7, UnixMillis(9)).unwrap();
+            draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
+            Golden::new("cp/snapshot", "SNAPSHOT_VERSION", format).check_file("backup", &written);
         }
-        let table = content.table.clone();
 
-        let format = snapshot_format::format_at(version);
-        let mut golden = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", format);
-        golden.values(
-            [("an empty table", SnapshotContent::default()), ("a table", content)],
-            |content| snapshot_format::encode_to_vec(content, version),
-            |bytes| snapshot_format::decode_slice(bytes).ok(),
-        );
-        if version == v3::VERSION {
-            let reasons = variants!(EndReason {
-                Given => EndReason::Given,
-                LeaseExpired => EndReason::LeaseExpired,
-                LeaseRevoked => EndReason::LeaseRevoked,
-                Conflict => EndReason::Conflict { winner: Token::Cp(6) },
-            });
-            add_frozen(&mut golden, reasons);
-        }
-        golden.check();
-
-        // The backup is a golden file of its own, which must also be readable.
-        let mut written = Vec::new();
-        let draft =
-            BackupDraft::new("0.1.0", "blue", version, table.clone(), 7, UnixMillis(9)).unwrap();
-        draft.write(&mut |piece| std::io::Write::write_all(&mut written, &piece)).unwrap();
-
-        let (head, read) = backup::read(&golden.check_file("backup", &written)).unwrap();
+        let path = root().join(format!("tests/data/golden/cp/snapshot-{format}.backup"));
+        let (head, read) = backup::read(&path).unwrap();
         assert_eq!(
             (&*head.release, &*head.cluster, head.term, head.taken_at),
             ("0.1.0", "blue", 7, UnixMillis(9))
@@ -113,7 +81,9 @@ async fn a_data_directory_has_its_golden_bytes() {
     let snapshots =
         SnapshotStore::open(&test_env(), &written.join("snap"), false, Box::new(Fdatasync))
             .unwrap();
-    snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
+    let mut draft = snapshots.draft().unwrap();
+    draft.push(&snapshot(6, "a table")).unwrap();
+    let content = snapshots.install(&snapshot_meta(), &draft.finish().unwrap()).unwrap();
     drop(snapshots);
 
     // Build the copy from the golden bytes. The databases are compared row by row, because the
@@ -152,7 +122,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     let snapshots =
         SnapshotStore::open(&test_env(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = snapshots.current().unwrap();
-    assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), snapshot_content());
+    assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), content);
     assert_eq!(found.meta, snapshot_meta());
 }
 
@@ -175,40 +145,4 @@ fn key_text(key: &[u8]) -> String {
     let (letters, numbers) =
         key.split_at(key.iter().take_while(|byte| byte.is_ascii_graphic()).count());
     String::from_utf8_lossy(letters).into_owned() + &HEXLOWER.encode(numbers)
-}
-
-/// A table from a peer or a backup is input. If it passes the check, it must be safe to apply log
-/// commands to it.
-#[test]
-fn t2_a_table_with_a_wrong_number_is_rejected_or_stays_consistent() {
-    for version in [v3::VERSION, v4::VERSION] {
-        forge_numbers(&snapshot_format::encode_to_vec(&snapshot_content(), version));
-    }
-}
-
-fn forge_numbers(bytes: &[u8]) {
-    let mut accepted = 0;
-    let mut broken = Vec::new();
-
-    // Replace each byte with each small number. The table's revisions and counts are at most 10, so
-    // the forged values are plausible.
-    for at in 0..bytes.len() {
-        for number in 0..12 {
-            let mut forged = bytes.to_vec();
-            forged[at] = number;
-            if let Ok(SnapshotContent { mut table, .. }) = snapshot_format::decode_slice(&forged)
-                && table.check().is_ok()
-            {
-                accepted += 1;
-                let leases = table.leases().map(|lease| lease.number).collect();
-                table.apply_log_command(
-                    &LogCommand::Expire { leases, at: None },
-                    &mut Events::default(),
-                );
-                broken.extend(table.check().err().map(|error| (at, number, error)));
-            }
-        }
-    }
-
-    assert!(accepted > 0 && broken.is_empty(), "{broken:?}");
 }

@@ -97,35 +97,6 @@ fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
 }
 
 #[test]
-fn v2_a_server_that_joins_a_cluster_below_its_versions_exits_with_advice_that_works() {
-    let next = PROTOCOL_VERSION;
-    simulated(async |simulation, test| {
-        let mut nodes =
-            Nodes::unstarted(&simulation, &test, 3, |it| it.versions.max = PROTOCOL_VERSION_MIN);
-        nodes.start_and_wait().await;
-        roll(&nodes, next, &mut Vec::new()).await;
-        let only_next = Versions { min: next, max: next };
-
-        let newcomer = nodes.join();
-        nodes.kill(newcomer);
-        nodes.start_with(newcomer, |config| config.versions = only_next);
-        until("the new program ends", async || !nodes.machine(newcomer).is_alive()).await;
-        assert!(nodes.machine(newcomer).exit_message().contains("run `quorate cluster upgrade`"));
-
-        nodes.start_with(newcomer, |config| config.versions.max = next);
-        nodes.wait_ready(newcomer).await;
-        until("the cluster is upgraded", async || upgrade(&nodes).await.status == 200).await;
-        until("the newcomer knows", async || {
-            nodes.status(newcomer).await["cluster_version"] == next
-        })
-        .await;
-        nodes.nodes[&newcomer].terminate().await;
-        nodes.start_with(newcomer, |config| config.versions = only_next);
-        nodes.wait_ready(newcomer).await;
-    });
-}
-
-#[test]
 fn v2_an_upgrade_waits_for_a_learner_and_then_running_nodes_reject_the_old_version() {
     let [old, new] = [PROTOCOL_VERSION_MIN, PROTOCOL_VERSION];
     simulated(async |simulation, test| {

@@ -5,127 +5,90 @@
 
 use std::io;
 
-use quorate_api::{EndReason, Group, NodeId};
-use serde::Serialize;
+use quorate_api::{
+    CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, TokenDigest, UnixMillis,
+};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::types::{Freeze, Thaw};
-use crate::raft::formats::pieces::{PieceReader, PieceWriter};
+use crate::raft::formats::pieces::PieceReader;
 use crate::raft::storage::snapshot_format::SnapshotContent;
-use crate::raft::table::{LeaseEnd, Row, Section, TableBuilder};
+use crate::raft::table::{Grant, GrantState, Key, Lease, LeaseEnd, Row, TableBuilder};
 
 /// The first byte of a snapshot.
 pub const FORMAT: u8 = 6;
 
-/// The maps of the table, in their order in a snapshot.
-const SECTIONS: [Section; 9] = [
-    Section::Names,
-    Section::Members,
-    Section::Leases,
-    Section::LeaseIds,
-    Section::Bindings,
-    Section::Tokens,
-    Section::Ended,
-    Section::EndedAt,
-    Section::Ending,
-];
-
-pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
-    let table = &content.table;
-    put(output, table.revision())?;
-
-    for section in SECTIONS {
-        let mut groups = table.group_sizes();
-        let mut members_left = 0;
-        match section {
-            Section::Members => put(output, table.group_sizes().count())?,
-            _ => put(output, table.section_len(section))?,
-        }
-
-        for row in table.rows(section) {
-            match &row {
-                Row::Name(name, owner, grant) => put(output, (name, owner, Freeze(grant)))?,
-                Row::Member(_, member, grant) => {
-                    if members_left == 0 {
-                        let (group, size) = groups.next().expect("each member has its group");
-                        put(output, (group, size))?;
-                        members_left = size;
-                    }
-                    put(output, (member, Freeze(grant)))?;
-                    members_left -= 1;
-                }
-                Row::Lease(id, lease) => put(output, (id, Freeze(lease)))?,
-                Row::LeaseId(number, id) | Row::EndedAt(number, id) => put(output, (number, id))?,
-                Row::Binding(number, key) => put(output, (number, Some(Freeze(key))))?,
-                Row::Token(token, number) => put(output, (token, number))?,
-                Row::Ended(id, revision) => put(output, (id, revision))?,
-                Row::Ending(number, id, end) => {
-                    put(output, (number, id, Freeze(&EndReason::from(*end))))?
-                }
-                Row::Waiter(..) | Row::Past(..) => unreachable!("version 3 has no such section"),
-            }
-        }
-    }
-    put(output, &content.removed)
+#[derive(Deserialize)]
+struct GrantV3 {
+    meta: Meta,
+    lease: Option<LeaseId>,
+    token: u64,
+    superseded: Option<u64>,
+    changed: u64,
+    node: NodeId,
+    since: UnixMillis,
 }
+
+#[derive(Deserialize)]
+struct LeaseV3 {
+    number: u64,
+    ttl_ms: u64,
+    credential: Option<CredentialName>,
+    entries: u64,
+    digest: TokenDigest,
+}
+
+#[derive(Deserialize)]
+enum KeyV3 {
+    Name(Name),
+    Member(Group, Member),
+}
+
+/// The positions of the two reasons for which a lease can be ending.
+const EXPIRED: u32 = 1;
+const REVOKED: u32 = 2;
 
 pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
     let revision = take(input)?;
-    let mut table = TableBuilder::default();
+    let table = &mut TableBuilder::default();
 
-    // No memory is reserved in advance, because the lengths are untrusted.
-    for section in SECTIONS {
-        for _ in 0..take::<u64>(input)? {
-            let row = match section {
-                Section::Names => {
-                    let (name, owner, Thaw(grant)) = take(input)?;
-                    Row::Name(name, owner, grant)
-                }
-                Section::Members => {
-                    let (group, size) = take::<(Group, u64)>(input)?;
-                    for _ in 0..size {
-                        let (member, Thaw(grant)) = take(input)?;
-                        table.push(Row::Member(group.clone(), member, grant))?;
-                    }
-                    continue;
-                }
-                Section::Leases => {
-                    let (id, Thaw(lease)) = take(input)?;
-                    Row::Lease(id, lease)
-                }
-                Section::LeaseIds => Row::LeaseId(take(input)?, take(input)?),
-                Section::Bindings => match take(input)? {
-                    (number, Some(Thaw(key))) => Row::Binding(number, key),
-                    (_, None) => return Err(io::Error::other("a binding has no key")),
-                },
-                Section::Tokens => Row::Token(take(input)?, take(input)?),
-                Section::Ended => Row::Ended(take(input)?, take(input)?),
-                Section::EndedAt => Row::EndedAt(take(input)?, take(input)?),
-                Section::Ending => match take(input)? {
-                    (number, id, Thaw(EndReason::LeaseExpired)) => {
-                        Row::Ending(number, id, LeaseEnd::Expired)
-                    }
-                    (number, id, Thaw(EndReason::LeaseRevoked)) => {
-                        Row::Ending(number, id, LeaseEnd::Revoked)
-                    }
-                    _ => return Err(io::Error::other("a lease has ended for an unknown reason")),
-                },
-                Section::Waiters | Section::History => {
-                    unreachable!("version 3 has no such section")
-                }
-            };
-            table.push(row)?;
-        }
+    take_map(input, table, |(name, owner, grant)| Some(Row::Name(name, owner, grant_of(grant))))?;
+    for _ in 0..take::<u64>(input)? {
+        let group = take::<Group>(input)?;
+        take_map(input, table, |(member, grant)| {
+            Some(Row::Member(group.clone(), member, grant_of(grant)))
+        })?;
     }
+    take_map(input, table, |(id, lease)| Some(Row::Lease(id, lease_of(lease))))?;
+    take_map(input, table, |(number, id)| Some(Row::LeaseId(number, id)))?;
+    take_map(input, table, |(number, key): (u64, Option<KeyV3>)| match key? {
+        KeyV3::Name(name) => Some(Row::Binding(number, Key::Name(name))),
+        KeyV3::Member(group, member) => Some(Row::Binding(number, Key::Member(group, member))),
+    })?;
+    take_map(input, table, |(token, number)| Some(Row::Token(token, number)))?;
+    take_map(input, table, |(id, at)| Some(Row::Ended(id, at)))?;
+    take_map(input, table, |(at, id)| Some(Row::EndedAt(at, id)))?;
+    take_map(input, table, |(number, id, reason)| match reason {
+        EXPIRED => Some(Row::Ending(number, id, LeaseEnd::Expired)),
+        REVOKED => Some(Row::Ending(number, id, LeaseEnd::Revoked)),
+        _ => None,
+    })?;
 
     let removed = take::<Vec<NodeId>>(input)?.into_iter().collect();
-    Ok(SnapshotContent { table: table.finish(revision), removed })
+    Ok(SnapshotContent { table: std::mem::take(table).finish(revision), removed })
 }
 
-fn put(output: &mut PieceWriter, item: impl Serialize) -> io::Result<()> {
-    output.write(|bytes| {
-        postcard::to_io(&item, bytes).expect("a row is plain data");
-    })
+/// Adds the rows of a map to the table. `row` returns `None` for an item that no release writes.
+fn take_map<T: DeserializeOwned>(
+    input: &mut PieceReader,
+    table: &mut TableBuilder,
+    row: impl Fn(T) -> Option<Row>,
+) -> io::Result<()> {
+    // No memory is reserved in advance, because the length is untrusted.
+    for _ in 0..take::<u64>(input)? {
+        table.push(row(take(input)?).ok_or_else(|| io::Error::other("a row is impossible"))?)?;
+    }
+    Ok(())
 }
 
 fn take<T: DeserializeOwned>(input: &mut PieceReader) -> io::Result<T> {
@@ -134,4 +97,12 @@ fn take<T: DeserializeOwned>(input: &mut PieceReader) -> io::Result<T> {
         Err(postcard::Error::DeserializeUnexpectedEnd) => Ok(None),
         Err(error) => Err(io::Error::other(error)),
     })
+}
+
+fn grant_of(GrantV3 { meta, lease, token, superseded, changed, node, since }: GrantV3) -> Grant {
+    Grant { meta, lease, token, superseded, changed, node, since, state: GrantState::Shown }
+}
+
+fn lease_of(LeaseV3 { number, ttl_ms, credential, entries, digest }: LeaseV3) -> Lease {
+    Lease { entries, digest, ..Lease::new(number, ttl_ms, credential) }
 }

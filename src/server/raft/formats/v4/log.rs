@@ -14,8 +14,7 @@ use quorate_api::{Action, Command, Condition, Guard, LeaseEpoch, Revision, Token
 
 use super::credentials::EditRecord;
 use super::{
-    TermsRecord, VERSION, append, meta_of, meta_text, optional_text, revision_number, text,
-    token_number,
+    TermsRecord, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
 };
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::raft::formats::Damage;
@@ -45,7 +44,7 @@ impl Header {
     fn describe(log_command: &LogCommand) -> Self {
         // A batch this long is rejected anyway, and must not pass for a short one.
         let commands = u16::try_from(log_command.commands().count()).unwrap_or(u16::MAX);
-        Self { version: VERSION.max(log_command.min_version()), commands }
+        Self { version: log_command.min_version(), commands }
     }
 
     fn append(self, bytes: &mut Vec<u8>) {

@@ -65,7 +65,6 @@ pub struct BackupDraft {
     /// The encoded start of the file: everything before the table.
     preamble: Bytes,
     content: SnapshotContent,
-    cluster_version: u16,
     /// Length of the file.
     pub len: u64,
 }
@@ -76,7 +75,6 @@ impl BackupDraft {
     pub fn new(
         release: &str,
         cluster: &str,
-        cluster_version: u16,
         table: Table,
         term: u64,
         taken_at: UnixMillis,
@@ -87,14 +85,14 @@ impl BackupDraft {
         // The header comes first in the file, but it needs the length and checksum of the table.
         let mut len = 0;
         let mut crc = 0;
-        snapshot_format::encode(&content, cluster_version, &mut |piece| {
+        snapshot_format::encode(&content, &mut |piece| {
             len += piece.len() as u64;
             crc = crc32c::crc32c_append(crc, &piece);
             Ok(())
         })?;
 
         let header = BackupHeader {
-            layout: snapshot_format::format_at(cluster_version),
+            layout: snapshot_format::SNAPSHOT_VERSION,
             release: release.to_owned(),
             cluster: cluster.to_owned(),
             revision,
@@ -109,18 +107,13 @@ impl BackupDraft {
         preamble.extend((header.len() as u32).to_le_bytes());
         preamble.extend(crc32c::crc32c(&header).to_le_bytes());
         preamble.extend(header);
-        Ok(Self {
-            len: preamble.len() as u64 + len,
-            preamble: preamble.into(),
-            content,
-            cluster_version,
-        })
+        Ok(Self { len: preamble.len() as u64 + len, preamble: preamble.into(), content })
     }
 
     /// Writes the file in pieces.
     pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
         sink(self.preamble.clone())?;
-        snapshot_format::encode(&self.content, self.cluster_version, sink)
+        snapshot_format::encode(&self.content, sink)
     }
 }
 
@@ -345,7 +338,7 @@ mod tests {
     }
 
     fn written() -> Vec<u8> {
-        let draft = BackupDraft::new("0.1.0", "c", 4, table(), 7, UnixMillis(1)).unwrap();
+        let draft = BackupDraft::new("0.1.0", "c", table(), 7, UnixMillis(1)).unwrap();
         let mut bytes = Vec::new();
         draft.write(&mut |piece| io::Write::write_all(&mut bytes, &piece)).unwrap();
         assert_eq!(bytes.len() as u64, draft.len);

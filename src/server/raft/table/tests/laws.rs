@@ -11,7 +11,6 @@ use quorate_api::{
 };
 use test_kit::text;
 
-use crate::net::identity::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::raft::log_command::{LogCommand, Write};
 use crate::raft::proposal::Proposal;
 use crate::raft::storage::snapshot_format::{self, SnapshotContent};
@@ -238,7 +237,6 @@ proptest! {
     fn replicas_and_their_decoded_copies_compute_the_same_state(
         steps in vec(log_command(), 0..60),
         split in 0..60_usize,
-        version in PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION,
     ) {
         let mut one = Table::default();
         let mut other = Table::default();
@@ -246,7 +244,7 @@ proptest! {
         for (at, log_command) in steps.iter().enumerate() {
             // One replica restarts from a snapshot at a random point.
             if at == split {
-                other = through_snapshot(other, version);
+                other = through_snapshot(other);
                 prop_assert_eq!(&other, &one);
             }
             prop_assert_eq!(
@@ -258,7 +256,7 @@ proptest! {
 
         // The log commands themselves survive their encoding too.
         for step in steps {
-            prop_assert_eq!(Proposal::encode(&step, version).unwrap().decode(), Ok(step));
+            prop_assert_eq!(Proposal::encode(&step).unwrap().decode(), Ok(step));
         }
     }
 
@@ -299,7 +297,7 @@ proptest! {
             let mut events = Events::default();
             table.apply_log_command(log_command, &mut events);
             prop_assert_eq!(table.check(), Ok(()));
-            prop_assert_eq!(&through_snapshot(table.clone(), PROTOCOL_VERSION), &table);
+            prop_assert_eq!(&through_snapshot(table.clone()), &table);
 
             // A client's own registration may take the name regardless of the queue.
             let registers = log_command.commands().any(|it| it.action.lease_bound_to().is_some());
@@ -428,9 +426,9 @@ proptest! {
 }
 
 /// Returns the table after a round trip through a snapshot.
-fn through_snapshot(table: Table, version: u16) -> Table {
+fn through_snapshot(table: Table) -> Table {
     let content = SnapshotContent { table, ..SnapshotContent::default() };
-    snapshot_format::decode_slice(&snapshot_format::encode_to_vec(&content, version)).unwrap().table
+    snapshot_format::decode_slice(&snapshot_format::encode_to_vec(&content)).unwrap().table
 }
 
 /// Returns all names, then all members, in the order in which a lease lists them.
@@ -529,7 +527,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
 
     // The release continues after a restart. Five old entries are left, because the new grant has
     // replaced one, and the new entry stays.
-    let mut table = through_snapshot(table, PROTOCOL_VERSION);
+    let mut table = through_snapshot(table);
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
         let mut events = Events::default();

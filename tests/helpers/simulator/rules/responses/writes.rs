@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use quorate_api::{
-    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
+    Action, BatchBody, Command, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
     GuardBody, JoinBody, LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection,
-    Token, batch, committed, read,
+    Token, UnixMillis, batch, committed, read,
 };
-use quorate_server::internals::raft::Freeze;
+use quorate_server::internals::raft::Proposal;
 
 use super::Arrival;
 use super::model::{AppliedCommand, Key, Model};
@@ -22,8 +22,9 @@ struct Fingerprint(NodeId, u32, usize);
 
 impl Fingerprint {
     fn of(member: NodeId, action: &Action) -> Self {
-        let bytes = postcard::to_stdvec(&Freeze(action)).unwrap();
-        Self(member, crc32c::crc32c(&bytes), bytes.len())
+        let command = Command { action: action.clone(), node: member, at: UnixMillis(0) };
+        let proposal = Proposal::encode(&vec![command].into()).unwrap();
+        Self(member, crc32c::crc32c(proposal.bytes()), proposal.bytes().len())
     }
 }
 

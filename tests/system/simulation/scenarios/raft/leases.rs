@@ -13,7 +13,6 @@ use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
     KeepAliveResult, create, execute, id, keep, keep_all, status,
 };
-use quorate_server::internals::raft::PROTOCOL_VERSION;
 use quorate_server::internals::raft::{
     Contacts, ForwardRequest, Forwarder, LogCommand, Proposal, RaftConfig,
 };
@@ -253,7 +252,7 @@ fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
             LogCommand::Expire { leases: vec![1], at: None },
             LogCommand::Release { lease: 1, entries_max: 1, at: None },
         ] {
-            let proposal = Proposal::encode(&step, PROTOCOL_VERSION).unwrap();
+            let proposal = Proposal::encode(&step).unwrap();
             let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
             assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");
         }

@@ -1,22 +1,20 @@
-//! Frozen copies of the domain types, as cluster version 3 encodes them.
+//! Frozen copies of the domain types in forwarded keep-alives and in failures. Their encoding is
+//! postcard, which has no field names and writes a variant as its position.
 //!
 //! serde derives the conversions from the attribute `remote`, so a change of a domain type does not
 //! compile until its copy is adjusted. Mark a new field with `#[serde(skip)]`, which decodes it as
 //! its default. Mark a new variant likewise, and put it last.
 
 use quorate_api::{
-    Action, Command, Condition, ConflictRecord, Contender, CredentialName, DeleteOutcome,
-    EndReason, Entry, FailureReason, Group, HiddenOwner, Holder, KeepAlive, KeepAliveReply,
-    LeaseId, LeaseTerms, Member, Meta, Name, NodeId, Outcome, Owner, RecordId, Rejection, Revision,
-    Token, TokenDigest, UnixMillis,
+    ConflictRecord, Contender, CredentialName, Entry, FailureReason, Holder, KeepAlive,
+    KeepAliveReply, LeaseId, Meta, Name, NodeId, Owner, RecordId, Rejection, Revision, Token,
+    TokenDigest, UnixMillis,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::raft::log_command::CommandResult;
-use crate::raft::table::{Grant, GrantState, Key, Lease, LeaseEnd};
 use crate::registry::CommandFailure;
 
-/// A domain type that has an encoding in version 3. Use it as `#[serde(with = "Frozen")]`.
+/// A domain type that has a frozen encoding. Use it as `#[serde(with = "Frozen")]`.
 pub trait Frozen: Sized {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error>;
 
@@ -87,126 +85,19 @@ macro_rules! frozen {
 }
 
 frozen! {
-    Command: CommandV3,
-    Action: ActionV3,
-    Condition: ConditionV3,
-    CommandResult: CommandResultV3,
-    Outcome: OutcomeV3,
-    HiddenOwner: HiddenOwnerV3,
-    Rejection: RejectionV3,
-    Entry: EntryV3,
-    CommandFailure: CommandFailureV3,
-    FailureReason: FailureReasonV3,
-    KeepAlive: KeepAliveV3,
-    KeepAliveReply: KeepAliveReplyV3,
-    ConflictRecord: ConflictRecordV3,
-    Contender: ContenderV3,
-    Grant: GrantV3,
-    Lease: LeaseV3,
-    Key: KeyV3,
-    EndReason: EndReasonV3,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Command")]
-struct CommandV3 {
-    #[serde(with = "Frozen")]
-    action: Action,
-    node: NodeId,
-    at: UnixMillis,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Action")]
-enum ActionV3 {
-    Register {
-        name: Name,
-        owner: Owner,
-        meta: Meta,
-        lease: Option<LeaseId>,
-        #[serde(with = "Frozen")]
-        condition: Condition,
-    },
-    Unregister {
-        name: Name,
-        token: Option<Token>,
-    },
-    Join {
-        group: Group,
-        member: Member,
-        meta: Meta,
-        lease: Option<LeaseId>,
-    },
-    Leave {
-        group: Group,
-        member: Member,
-        token: Option<Token>,
-    },
-    CreateLease {
-        lease: Option<LeaseId>,
-        ttl_ms: u64,
-        credential: Option<CredentialName>,
-    },
-    RevokeLease {
-        lease: LeaseId,
-        by: Option<CredentialName>,
-    },
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Condition")]
-enum ConditionV3 {
-    Free,
-    Takeover,
-    Token(Token),
-    Unchanged(Revision),
-    Present,
-    Absent,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "CommandResult")]
-struct CommandResultV3 {
-    #[serde(with = "Frozen")]
-    outcome: Outcome,
-    revision: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Outcome")]
-enum OutcomeV3 {
-    Granted {
-        #[serde(with = "Frozen")]
-        entry: Entry,
-        #[serde(with = "Frozen")]
-        hides: Option<HiddenOwner>,
-    },
-    Held {
-        #[serde(with = "Frozen")]
-        entry: Entry,
-    },
-    Ended(DeleteOutcome),
-    LeaseCreated {
-        lease: LeaseId,
-        ttl_ms: u64,
-    },
-    LeaseHeld {
-        lease: LeaseId,
-        ttl_ms: u64,
-    },
-    Rejected(#[serde(with = "Frozen")] Rejection),
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "HiddenOwner")]
-struct HiddenOwnerV3 {
-    owner: Owner,
-    token: Token,
+    Rejection: FrozenRejection,
+    Entry: FrozenEntry,
+    CommandFailure: FrozenCommandFailure,
+    FailureReason: FrozenFailureReason,
+    KeepAlive: FrozenKeepAlive,
+    KeepAliveReply: FrozenKeepAliveReply,
+    ConflictRecord: FrozenConflictRecord,
+    Contender: FrozenContender,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Rejection")]
-enum RejectionV3 {
+enum FrozenRejection {
     NameTaken {
         #[serde(with = "Frozen")]
         current: Entry,
@@ -253,7 +144,7 @@ enum RejectionV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Entry")]
-struct EntryV3 {
+struct FrozenEntry {
     holder: Holder,
     meta: Meta,
     lease: Option<LeaseId>,
@@ -268,14 +159,14 @@ struct EntryV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "CommandFailure")]
-enum CommandFailureV3 {
+enum FrozenCommandFailure {
     NotApplied(#[serde(with = "Frozen")] FailureReason),
     Unknown(#[serde(with = "Frozen")] FailureReason),
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "FailureReason")]
-enum FailureReasonV3 {
+enum FrozenFailureReason {
     NoLeader,
     NoQuorum,
     Starting,
@@ -289,7 +180,7 @@ enum FailureReasonV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "KeepAlive")]
-struct KeepAliveV3 {
+struct FrozenKeepAlive {
     leases: Vec<LeaseId>,
     tokens: Vec<Token>,
     seen: Vec<RecordId>,
@@ -298,7 +189,7 @@ struct KeepAliveV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "KeepAliveReply")]
-struct KeepAliveReplyV3 {
+struct FrozenKeepAliveReply {
     expires_in_ms: u64,
     digest: TokenDigest,
     ended: Vec<Token>,
@@ -311,7 +202,7 @@ struct KeepAliveReplyV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "ConflictRecord")]
-struct ConflictRecordV3 {
+struct FrozenConflictRecord {
     id: RecordId,
     name: Name,
     #[serde(with = "Frozen")]
@@ -324,54 +215,8 @@ struct ConflictRecordV3 {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Contender")]
-struct ContenderV3 {
+struct FrozenContender {
     owner: Owner,
     token: Token,
     node: NodeId,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Grant")]
-struct GrantV3 {
-    meta: Meta,
-    lease: Option<LeaseId>,
-    token: u64,
-    superseded: Option<u64>,
-    changed: u64,
-    node: NodeId,
-    since: UnixMillis,
-    #[serde(skip)]
-    state: GrantState,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Lease")]
-struct LeaseV3 {
-    number: u64,
-    ttl_ms: u64,
-    credential: Option<CredentialName>,
-    entries: u64,
-    digest: TokenDigest,
-    #[serde(skip)]
-    epoch: Option<u64>,
-    #[serde(skip)]
-    terms: Option<LeaseTerms>,
-    #[serde(skip)]
-    end: Option<LeaseEnd>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Key")]
-enum KeyV3 {
-    Name(Name),
-    Member(Group, Member),
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "EndReason")]
-enum EndReasonV3 {
-    Given,
-    LeaseExpired,
-    LeaseRevoked,
-    Conflict { winner: Token },
 }
