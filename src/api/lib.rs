@@ -51,7 +51,7 @@ mod wire;
 pub use crate::model::call::{
     Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest,
 };
-pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition, WAIT_MS_MAX};
+pub use crate::model::command::{Action, BATCH_LEN_MAX, Condition, WAIT_MS_MAX};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
 pub use crate::model::epoch::{EPOCH_MAX, LeaseEpoch};
 pub use crate::model::event::{

@@ -53,9 +53,10 @@ mod trust;
 #[cfg(any(test, feature = "injected-bugs"))]
 mod tests;
 
+pub use quorate_table::{FIRST_REVISION_MAX, Rights, TokenHash};
+
 pub use crate::credentials::{
-    CredentialsFile, Rights, TokenHash, check_not_token, create_credential, generate_token,
-    parse_token_id,
+    CredentialsFile, check_not_token, create_credential, generate_token, parse_token_id,
 };
 pub use crate::env::Env;
 pub use crate::http::message_body;
@@ -69,7 +70,6 @@ pub use crate::node::node::RunningNode;
 pub use crate::node::restore::{Restored, Source, VerifiedBackup, restore, verify_backup};
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHeader};
-pub use crate::raft::table::FIRST_REVISION_MAX;
 pub use crate::service::AUDIT_WRITES;
 
 /// Reads which node a data directory belongs to, without starting that node.
@@ -134,9 +134,7 @@ pub mod internals {
         pub use crate::raft::election::contacts::Contacts;
         pub use crate::raft::election::driver::campaign;
         pub use crate::raft::gauges::RaftGauges;
-        pub use crate::raft::log_command::{LogCommand, Write};
         pub use crate::raft::node::{RaftInsight, openraft_config};
-        pub use crate::raft::proposal::Proposal;
         pub use crate::raft::replication::message::{
             AppendResponse, RaftRequest, RaftResponse, SmallRequest,
         };
@@ -146,8 +144,6 @@ pub mod internals {
         pub use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
         pub use crate::raft::storage::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-        pub use crate::raft::storage::snapshot_format::SNAPSHOT_VERSION;
-        pub use crate::raft::table::Table;
         pub use crate::raft::types::{
             LogEntry, LogId, RaftMembership, SnapshotMeta, StoredMembership, TypeConfig, Vote,
         };

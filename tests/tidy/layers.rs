@@ -57,6 +57,12 @@ const LAYERS: &[(&str, &[&str])] = &[
             "consul",
         ],
     ),
+    ("table/credentials", &[]),
+    ("table/command", &["credentials"]),
+    ("table/state", &["credentials", "command"]),
+    ("table/formats", &["credentials", "command", "state"]),
+    ("table/proposal", &["command", "formats"]),
+    ("table/snapshot", &["state", "formats"]),
     ("server/registry", &[]),
     ("server/credentials", &[]),
     ("server/cluster", &["registry", "credentials"]),
@@ -168,11 +174,7 @@ const FLAT: &[&str] = &["gossip", "cli", "input", "main", "process", "web"];
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("api/", IO, "it has no I/O"),
-    (
-        "server/raft/table/",
-        IO,
-        "replicas would diverge if their state depended on anything but the log",
-    ),
+    ("table/", IO, "replicas would diverge if their state depended on anything but the log"),
     (
         "server/raft/election/machine.rs",
         &["async", "::now", ".elapsed()", "Env"],
@@ -420,7 +422,7 @@ fn deliberate_violations_are_detected() {
     let invalid = [
         ("api/model/query.rs", "use crate::wire::body::NamesBody;"),
         ("api/model/query.rs", "use std::time::Instant;"),
-        ("server/raft/table/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
+        ("table/state/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
         ("server/gossip/map.rs", "use crate::raft::types::Request;"),
         ("server/gossip/map.rs", "fn f(x: crate::http::State) {}"),
         ("server/http/handlers/names.rs", "use crate::{raft, net};"),

@@ -1,7 +1,7 @@
 //! Commands: the changes that clients request.
 //!
-//! An [`Action`] is what the client asks for, and a [`Command`] adds where and when the request
-//! arrived. Registering a name or joining a group creates a *grant*, which is identified by its
+//! An [`Action`] is what the client asks for.
+//! Registering a name or joining a group creates a *grant*, which is identified by its
 //! fencing token. Later commands can name that token, so that they cannot affect a successor's
 //! grant. For example, in `cp`:
 //!
@@ -14,26 +14,13 @@
 //!
 //! The JSON of these types is in `wire/command.rs` and `wire/lease.rs`.
 
-use super::entry::UnixMillis;
-use super::ident::{CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner};
+use super::ident::{CredentialName, Group, LeaseId, Member, Meta, Name, Owner};
 use super::token::{Revision, Token};
 
 /// Maximum number of commands in a batch.
 pub const BATCH_LEN_MAX: usize = 1_000;
 /// The longest time for which one request waits in the queue of a name, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 60_000;
-
-/// An action, with the node that received it and the time of receipt. The time is part of the
-/// command because replicas must not read their own clocks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Command {
-    /// The change to apply.
-    pub action: Action,
-    /// The node that received the request from the client.
-    pub node: NodeId,
-    /// The wall-clock time at the receiving node.
-    pub at: UnixMillis,
-}
 
 /// The change that a command asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_api::{CredentialName, Name};
+use quorate_table::{Rights, TokenHash};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{Rights, TOKEN_PREFIX, TokenHash, generate_token};
+use super::{TOKEN_PREFIX, generate_token};
 
 /// The content of a credentials file. Access tokens with the same name have the same permissions.
 #[derive(Default)]

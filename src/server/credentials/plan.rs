@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_api::{ChangedTokenBody, CredentialName, Permissions, UnixMillis, write};
+use quorate_table::{ClusterCredentials, CredentialEdit, IssuedToken, Rights, TokenHash};
 
-use super::{ClusterCredentials, CredentialEdit, CredentialsFile, IssuedToken, Rights, TokenHash};
+use super::CredentialsFile;
 
 /// Maximum number of valid access tokens, and of credentials.
 const TOKENS_MAX: usize = 10_000;

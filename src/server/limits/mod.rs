@@ -29,7 +29,7 @@ mod table;
 mod tenant;
 mod windows;
 
-pub use quorate_api::memory::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
+pub use quorate_api::memory::{SizedTable, TableUsage};
 
 pub use self::backlog::{BACKLOG_BYTES_MAX, Backlog, ProposalPermit};
 pub use self::budget::{
@@ -41,4 +41,4 @@ pub use self::growth::Growth;
 pub use self::requests::{Permit, RequestLimits, Resource, Usage};
 pub use self::table::{Reservation, TableAdmission, TableLimits};
 pub use self::tenant::Tenant;
-pub use self::windows::{SMALL_COMMAND_BYTES, TenantWindows, WindowKind, WindowPermit};
+pub use self::windows::{TenantWindows, WindowKind, WindowPermit};

@@ -281,8 +281,9 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::memory::LeaseUsage;
+
     use super::*;
-    use crate::limits::LeaseUsage;
 
     const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000, guaranteed: 10 };
     const UNLEASED: &str = "";

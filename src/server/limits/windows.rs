@@ -15,13 +15,11 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quorate_api::NodeId;
+use quorate_table::SMALL_COMMAND_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::tenant::Tenant;
-
-/// Maximum size of a small command, which costs about as much as any other request.
-pub const SMALL_COMMAND_BYTES: usize = 2 * 1024;
 
 /// Room in a window, which is released when this is dropped.
 pub type WindowPermit = OwnedSemaphorePermit;

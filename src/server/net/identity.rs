@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// The newest protocol version that this release supports. One version number covers everything
 /// that nodes store and send (protocol V1).
-pub const PROTOCOL_VERSION: u16 = 5;
+pub const PROTOCOL_VERSION: u16 = quorate_table::VERSION_MAX;
 /// The oldest version that this release speaks and writes. A cluster keeps its version until an
 /// admin raises it.
 pub const PROTOCOL_VERSION_MIN: u16 = 4;

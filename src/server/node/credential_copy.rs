@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_api::injected;
+use quorate_table::{ClusterCredentials, decode_copy, encode_copy};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::config::Config;
 use super::directory::CREDENTIALS_COPY;
 use super::security::CredentialFiles;
-use crate::credentials::{ClusterCredentials, CredentialsFile};
+use crate::credentials::CredentialsFile;
 use crate::env::Env;
-use crate::raft::formats::v4::credentials::{decode_copy, encode_copy};
 use crate::service::{Credentials, CurrentCredentials};
 use crate::trust::Trusted;
 

@@ -20,6 +20,7 @@ use quorate_api::{
     CredentialChangeBody, CredentialListBody, FailureReason, ListedCredentialBody, ListedTokenBody,
     UnixMillis, write,
 };
+use quorate_table::TokenHash;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -29,13 +30,12 @@ use super::credential_copy::CredentialCopy;
 use super::identity_store::IdentityStore;
 use super::security::PEER_ADVICE;
 use crate::cluster::{CredentialChangeResult, MembershipChange};
-use crate::credentials::{CredentialChange, CredentialRejection, TokenHash, plan};
+use crate::credentials::{CredentialChange, CredentialRejection, plan};
 use crate::env::Env;
 use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcClients};
 use crate::net::transport::PeerTransport;
 use crate::raft::credentials::CredentialLog;
-use crate::raft::formats::v4;
 use crate::registry::{CommandFailure, CommandOptions};
 
 /// The time between two comparisons of the generations.
@@ -270,7 +270,7 @@ impl CredentialSync {
 
         while let Some(report) = reports.next().await {
             if let Some(encoded) = report.and_then(|report| report.copy)
-                && let Ok(mut newer) = v4::credentials::decode_copy(&encoded)
+                && let Ok(mut newer) = quorate_table::decode_copy(&encoded)
             {
                 // Whatever the peer claims, its copy must not stand in for later generations.
                 newer.generation = newer.generation.min(generation);

@@ -15,9 +15,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use quorate_api::{NodeId, NodeStatus, PeerState, RelayedBody, write};
+use quorate_table::Rights;
 use tokio::time::Instant;
 
-use crate::credentials::Rights;
 use crate::http::HttpApi;
 use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClients};

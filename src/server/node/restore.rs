@@ -28,6 +28,7 @@ use std::{fs, io};
 
 use futures_util::future::BoxFuture;
 use quorate_api::{LeaseStatus, NodeId, Page, Query, QueryResult};
+use quorate_table::Table;
 
 use super::directory::{IDENTITY_FILE, RESTORE_MARK, RESTORED, SURVIVOR_COPY};
 use super::flags::{default_name, host_name};
@@ -39,7 +40,6 @@ use crate::net::identity::{READABLE_VERSION_MIN, Versions};
 use crate::raft::RaftStartError;
 use crate::raft::storage::backup::{self, BackupError, BackupHeader, Survivor};
 use crate::raft::storage::log::durable::DataOwner;
-use crate::raft::table::Table;
 
 /// The number of leases in [`Restored::longest_leases`].
 const LISTED_LEASES: usize = 5;

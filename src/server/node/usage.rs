@@ -17,13 +17,13 @@ use quorate_api::{
     PrefixUsage, Query, QueryResult, RegistryUsage,
 };
 use quorate_gossip::{GROUP_BYTES, ReplicatedMap};
+use quorate_table::Table;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
 use crate::limits::SizedTable;
-use crate::raft::table::Table;
 use crate::registry::{QueryFailure, QueryOptions, Registry};
 
 /// The number of prefixes in the result.

@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use quorate_api::{Consistency, FailureReason};
+use quorate_table::{ClusterCredentials, CredentialEdit, LogCommand};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::handles::RaftHandles;
-use super::log_command::LogCommand;
 use super::requests::propose::propose_internal;
 use super::requests::reads::Reads;
 use super::requests::router::Router;
 use super::state_machine::{Raft, StateView};
-use crate::credentials::{ClusterCredentials, CredentialEdit};
 use crate::registry::{CommandFailure, QueryOptions};
 
 /// The credentials in the `cp` table. A change is never forwarded, so that only the leader's own

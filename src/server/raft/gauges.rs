@@ -2,10 +2,11 @@
 //! can observe, for example that a finished request has released everything that it held. Only test
 //! builds have this module.
 
+use quorate_table::Table;
+
 use super::handles::RaftHandles;
 use super::node::RaftNode;
 use super::storage::log::store::VoteProgress;
-use super::table::Table;
 use super::types::{LogEntry, Vote};
 
 /// The values that are cheap enough to be read after each step of the simulation.

@@ -9,39 +9,33 @@
 //! - [`requests`]: routes, batches and proposes commands, and serves reads and watches
 //! - [`storage`]: the log and the snapshots
 //! - [`replication`]: Raft's messages, and changes of the membership
-//! - [`state_machine`]: applies each entry's [`log_command`] to the [`table`]
+//! - [`state_machine`]: applies each entry to the table, which is the crate [`quorate_table`]
 //!
 //! The other modules:
 //!
 //! - [`credentials`]: reads and writes the cluster's credentials
 //! - [`election`]: who leads, and when this node campaigns, votes, sends heartbeats and resigns
-//! - [`formats`]: the encodings of log commands, their results and the table, by cluster version
 //! - `gauges`: read-only views for the simulation
 //! - `handles`: the shared state from which the parts are built
 //! - [`lease`]: renews and expires leases
 //! - [`node`]: configuration, status, backups and shutdown
-//! - [`proposal`]: a log command in its encoded form
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
 //! - `waiting_requests`: wakes the requests that wait for a name
 
 pub mod credentials;
 pub mod election;
-pub mod formats;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod gauges;
 mod handles;
 pub mod lease;
-pub mod log_command;
 pub mod node;
-pub mod proposal;
 pub mod registry;
 pub mod replication;
 pub mod requests;
 mod startup;
 pub mod state_machine;
 pub mod storage;
-pub mod table;
 pub mod types;
 mod waiting_requests;
 

@@ -24,6 +24,7 @@ use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis,
 };
+use quorate_table::Table;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
@@ -42,7 +43,6 @@ use super::storage::log::durable::{Barrier, Fdatasync, RaftStartError};
 use super::storage::log::fault::DiskFaultSwitch;
 use super::storage::log::store::{CloseSignal, LogLimits};
 use super::storage::snapshot::SnapshotStore;
-use super::table::Table;
 use super::types::{LogId, Membership, StoredMembership};
 use crate::cluster::{Backup, ClusterMember};
 use crate::env::Env;

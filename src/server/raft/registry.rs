@@ -21,15 +21,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Command, Condition, Consistency, DeleteOutcome, Entry, FailureReason,
-    Holder, KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position,
-    Provenance, Query, QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
+    Action, BATCH_LEN_MAX, Condition, Consistency, DeleteOutcome, Entry, FailureReason, Holder,
+    KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position, Provenance, Query,
+    QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
 };
+use quorate_table::{Author, Command, CommandResult, Proposal, QueryScope, Write};
 use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
 use super::handles::RaftHandles;
-use super::proposal::Proposal;
 use super::replication::members::{Decision, MembershipChanger};
 use super::requests::admission::rejected;
 use super::requests::forward::{ForwardReply, ForwardRequest, ForwardResult, unexpected_reply};
@@ -40,11 +40,9 @@ use super::requests::router::Router;
 use super::requests::waits;
 use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
-use super::table::QueryScope;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
-use crate::raft::log_command::{Author, CommandResult, Write};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
     QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
@@ -528,7 +526,7 @@ impl RaftRegistry {
 #[cfg(any(test, feature = "injected-bugs"))]
 impl RaftRegistry {
     /// Returns a copy of the table, if this node believes that it leads.
-    pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
+    pub(crate) fn table_if_leading(&self) -> Option<quorate_table::Table> {
         use super::election::leadership::KnownLeader;
 
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())

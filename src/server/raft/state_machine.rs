@@ -25,20 +25,17 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use quorate_api::{ChangeSet, FailureReason};
+use quorate_table::{ClusterCredentials, CommandResult, Events, SnapshotContent, Table};
 use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
 use super::storage::log::cache;
 use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
-use super::storage::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use super::waiting_requests::WaitingRequests;
-use crate::credentials::ClusterCredentials;
 use crate::feed::Feed;
 use crate::net::identity::{PROTOCOL_VERSION_MIN, READABLE_VERSION_MIN};
 use crate::panics;
-use crate::raft::log_command::CommandResult;
-use crate::raft::table::{Events, Table};
 
 /// The handle of openraft, which owns the state machine.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;

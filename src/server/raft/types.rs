@@ -23,11 +23,10 @@ use std::ops::Range;
 
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use quorate_api::NodeId;
+use quorate_table::{CommandResult, Proposal, RemovedNodes};
 
 use crate::cluster::ClusterMember;
 use crate::net::identity::PROTOCOL_VERSION;
-use crate::raft::log_command::CommandResult;
-use crate::raft::proposal::Proposal;
 
 /// The range in which the number at the end of a node's name, as in `db-4`, may become its id.
 const NAME_SUFFIX_IDS: Range<NodeId> = 1..1_000;
@@ -68,9 +67,6 @@ impl fmt::Display for ClusterMember {
 pub fn version_of<'a>(members: impl IntoIterator<Item = (&'a NodeId, &'a ClusterMember)>) -> u16 {
     members.into_iter().map(|(_, member)| member.version).max().unwrap_or(0)
 }
-
-/// Nodes that were removed from the cluster. Their ids are never used again (protocol C12).
-pub type RemovedNodes = BTreeSet<NodeId>;
 
 /// The members and removed nodes as of one membership entry of the log.
 ///

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use quorate_api::{CredentialListBody, CredentialName, FailureReason, UnixMillis};
+use quorate_table::{ClusterCredentials, Rights, TokenHash};
 use ring::hmac;
 use tokio::time::{Instant, sleep};
 
@@ -19,9 +20,7 @@ use super::audit::{AuditedRequest, describe_failure};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::cluster::CredentialChangeResult;
-use crate::credentials::{
-    ClusterCredentials, CredentialChange, CredentialsFile, Rights, TokenHash,
-};
+use crate::credentials::{CredentialChange, CredentialsFile};
 use crate::env::clock::{Clock, SystemClock};
 use crate::limits::Usage;
 use crate::registry::CommandFailure;

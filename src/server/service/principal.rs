@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_api::{Action, CredentialBody, CredentialName, Name, Query, UnixMillis};
+use quorate_table::{Rights, TokenHash};
 
-use crate::credentials::{Rights, TokenHash};
 use crate::limits::{Tenant, Usage};
 
 /// The sender of a request: its credential and its source address.

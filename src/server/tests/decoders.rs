@@ -5,19 +5,16 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use mimalloc::MiMalloc;
-use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
+use quorate_api::{Action, Condition, LeaseId, Meta, UnixMillis};
 use quorate_gossip::Envelope;
+use quorate_table::{Command, Events, LogCommand, Proposal, SnapshotContent, Table, snapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use test_kit::allocations::{LARGEST, Recording, largest_allocation};
 use test_kit::golden::Golden;
 
 use crate::net::connection::{FRAME_LEN_MAX, read_frame};
-use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{self, SmallRequest};
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogId, SnapshotMeta, Vote};
 
 #[global_allocator]
@@ -125,7 +122,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     assert_eq!(excess(&steps, decode), None, "log entries");
 
     let decode = |bytes: &[u8]| {
-        black_box(snapshot_format::decode_slice(bytes).is_ok());
+        black_box(snapshot::decode_slice(bytes).is_ok());
     };
     assert_eq!(excess(&tables(), decode), None, "snapshots");
 }
@@ -160,7 +157,7 @@ fn tables() -> Vec<Vec<u8>> {
     }
     let content = SnapshotContent { table, ..SnapshotContent::default() };
     let of_version_3 = Golden::new("cp/snapshot", "SNAPSHOT_VERSION", 6).sample("a table");
-    vec![snapshot_format::encode_to_vec(&content), of_version_3]
+    vec![snapshot::encode_to_vec(&content), of_version_3]
 }
 
 #[test]

@@ -2,19 +2,16 @@
 
 use bytes::Bytes;
 use quorate_api::committed;
+use quorate_table::{Events, LogCommand, Proposal, SnapshotContent, Table, snapshot};
 
 use crate::delivery::RoutedMessage;
 use crate::net::connection::from_payload;
 use crate::net::handshake::hello::{Hello, HelloReply};
 use crate::net::link_table::LinkReport;
 use crate::node::joining::seeds::{SeedRequest, SeedResponse};
-use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{decode_request, decode_response};
 use crate::raft::requests::forward::{decode_requests, decode_results};
 use crate::raft::storage::backup::BackupCheck;
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::{Events, Table};
 
 /// Decodes the bytes as each message between servers, except gossip. A log command that a leader
 /// accepts from a peer must be applicable, also after it was merged with another one.
@@ -49,7 +46,7 @@ pub fn backup(bytes: &[u8]) {
     let mut check = BackupCheck::default();
     let _ = check.push(bytes).and_then(|()| check.end());
 
-    let content = committed::decode(|| snapshot_format::decode_slice(bytes));
+    let content = committed::decode(|| snapshot::decode_slice(bytes));
     if let Ok(SnapshotContent { mut table, .. }) = content
         && table.check().is_ok()
     {

@@ -6,15 +6,14 @@ use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Name,
-    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, QueryResult, Rejection, Reply,
-    Revision, Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Action, ChangeSet, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode, Name, Outcome,
+    PAGE_LIMIT_MAX, Page, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision,
+    Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
+use quorate_table::{Command, Events, Table, Write};
 use tokio::time::Instant;
 
 use crate::feed::{Feed, Reader};
-use crate::raft::log_command::Write;
-use crate::raft::table::{Events, Table};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
     WatchItem, WatchStream, look_up_each,

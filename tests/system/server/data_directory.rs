@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use quorate_server::internals::raft::SNAPSHOT_VERSION;
+use quorate_table::snapshot::SNAPSHOT_VERSION;
 use serde_json::json;
 use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
 use test_support::until;

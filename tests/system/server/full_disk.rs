@@ -14,9 +14,9 @@ use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::Feed;
 use quorate_server::internals::clusters::test_env;
 use quorate_server::internals::raft::{
-    CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal, SnapshotStore,
-    StateMachine,
+    CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, SnapshotStore, StateMachine,
 };
+use quorate_table::Proposal;
 use test_support::own_process::in_process;
 use test_support::temporary;
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{VoteRequest, VoteResponse};
-use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
+use quorate_api::{Action, Condition, LeaseId, Meta, NodeId, UnixMillis};
 use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
 use quorate_server::internals::clusters::test_env;
@@ -30,9 +30,10 @@ use quorate_server::internals::net::{
     to_payload,
 };
 use quorate_server::internals::raft::{
-    AppendResponse, ForwardRequest, LogCommand, LogId, Proposal, RaftRequest, RaftResponse,
-    SmallRequest, Vote, forward, rpc,
+    AppendResponse, ForwardRequest, LogId, RaftRequest, RaftResponse, SmallRequest, Vote, forward,
+    rpc,
 };
+use quorate_table::{Command, LogCommand, Proposal};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};

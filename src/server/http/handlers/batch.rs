@@ -16,6 +16,7 @@ use quorate_api::{
     FailureOutcome, Guard, IDENT_LEN_MAX, META_LEN_MAX, Outcome, PAGE_BYTES_MAX, Problem,
     Rejection, batch,
 };
+use quorate_table::SMALL_COMMAND_BYTES;
 
 use super::names::CONDITION_REJECTIONS;
 use crate::http::endpoint::take_or_reject;
@@ -24,7 +25,7 @@ use crate::http::request::{HttpRequest, parse_json};
 use crate::http::request_error::RequestError;
 use crate::http::response::{Retry, json, ok_json, problem_response};
 use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
-use crate::limits::{Resource, SMALL_COMMAND_BYTES};
+use crate::limits::Resource;
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 use crate::service::Preconditions;
 

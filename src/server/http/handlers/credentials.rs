@@ -7,13 +7,13 @@ use quorate_api::{
     AddTokensBody, Code, CredentialChangeBody, CredentialListBody, FailureOutcome, NewTokenBody,
     Permissions,
 };
+use quorate_table::{Rights, TokenHash};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::leases::CREDENTIAL;
 use crate::credentials::{
-    CredentialChange, CredentialRejection, NewToken, Rights, TokenHash, generate_token,
-    parse_token_id,
+    CredentialChange, CredentialRejection, NewToken, generate_token, parse_token_id,
 };
 use crate::http::params::{Kind, Param, TIMEOUT};
 use crate::http::request::{HttpRequest, parse_json};

@@ -11,6 +11,7 @@ use quorate_api::{
     Code, Entry, FoundBody, LOOKUP_LEN_MAX, LookupBody, LookupResultBody, LookupResultsBody, Name,
     Problem, ProblemBody, write,
 };
+use quorate_table::SMALL_COMMAND_BYTES;
 
 use crate::http::bulk::SHORT_LIST_LEN;
 use crate::http::params::{ENTRY_OPTIONS, LARGE_META};
@@ -18,7 +19,6 @@ use crate::http::request::{HttpRequest, parse_json};
 use crate::http::request_error::RequestError;
 use crate::http::response::json;
 use crate::http::route::{HandlerResult, REGISTRY_FAILURES, Route};
-use crate::limits::SMALL_COMMAND_BYTES;
 
 pub fn routes() -> Vec<Route> {
     let route = Route::post("/lookup", look_up)

@@ -27,11 +27,11 @@ use quorate_api::{
     Name, NameHistory, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply,
     Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
 };
+use quorate_table::Events;
 use tokio::time::{Instant, timeout};
 
 use crate::limits::WindowPermit;
 use crate::raft::RaftRegistry;
-use crate::raft::table::Events;
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
     QueuedName, Registry, WatchFailure, WatchStream,

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{UnixMillis, injected};
+use quorate_table::{EXPIRE_RELEASES_MAX, LogCommand, is_linger_timer};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -26,11 +27,9 @@ use super::timers::{EXPIRY_RETRY_DELAY, LeaseClock, LeaseTimers};
 use crate::env::Env;
 use crate::metrics::Counter;
 use crate::raft::election::leadership::{Leadership, Timing};
-use crate::raft::log_command::{EXPIRE_RELEASES_MAX, LogCommand};
 use crate::raft::requests::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::log::store::LogStore;
-use crate::raft::table::is_linger_timer;
 use crate::registry::CommandFailure;
 
 /// The task that expires leases whose TTL has elapsed.

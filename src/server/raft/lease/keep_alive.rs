@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{FailureReason, LeaseId, injected};
+use quorate_table::Table;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -33,7 +34,6 @@ use crate::raft::requests::forward::{
 };
 use crate::raft::requests::reads::Reads;
 use crate::raft::state_machine::StateView;
-use crate::raft::table::Table;
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// The interval at which a waiting request retries if no change to the lease timers wakes it.

@@ -28,11 +28,9 @@ use std::collections::{BinaryHeap, HashMap};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_table::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LeaseEvent, LeaseFacts};
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::raft::log_command::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
-use crate::raft::table::{LeaseEvent, LeaseFacts};
 
 /// The delay before retrying an expiry that was definitely not proposed.
 pub const EXPIRY_RETRY_DELAY: Duration = Duration::from_millis(200);

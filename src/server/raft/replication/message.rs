@@ -27,9 +27,9 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
+use quorate_table::Damage;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::formats::Damage;
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::encoding::as_record;
 use crate::raft::storage::log::layout;

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
+use quorate_table::PIECE_LEN_MAX;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -39,7 +40,6 @@ use crate::raft::election::contacts::Contacts;
 use crate::raft::election::driver::Elector;
 use crate::raft::election::leadership::{DISK_TIMEOUT, Timing};
 use crate::raft::election::machine::PeerProcess;
-use crate::raft::formats::pieces::PIECE_LEN_MAX;
 use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::Raft;
 use crate::raft::storage::disk_budget::DiskBudget;

@@ -15,9 +15,9 @@
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
+use quorate_table::LOG_COMMAND_LEN_MAX;
 
 use super::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
-use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::{LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum lead of a peer's term over this node's term. No real cluster has that many elections.

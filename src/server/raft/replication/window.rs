@@ -16,9 +16,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use quorate_table::LOG_COMMAND_LEN_MAX;
 use tokio::time::Instant;
 
-use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::{LogId, Vote};
 
 /// Maximum number of requests in flight. Their responses fit into any socket buffer, so a follower

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, FailureReason};
+use quorate_table::{GROWTH_FACTOR_MAX, LOG_COMMAND_LEN_MAX, Proposal, WaiterSizes};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
@@ -28,11 +29,9 @@ use crate::limits::{
 };
 use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::raft::election::leadership::Leadership;
-use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
-use crate::raft::table::{GROWTH_FACTOR_MAX, WaiterSizes};
 use crate::raft::types::version_of;
 use crate::registry::CommandFailure;
 

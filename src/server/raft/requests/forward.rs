@@ -26,6 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
+use quorate_table::{COMMANDS_WEIGHT_MAX, CommandResult, Proposal};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -39,9 +40,6 @@ use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
 use crate::net::transport::{DIAL_TIMEOUT, PeerTransport};
 use crate::raft::election::contacts::Contacts;
-use crate::raft::formats::v4;
-use crate::raft::log_command::CommandResult;
-use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.
@@ -95,7 +93,7 @@ pub enum ForwardReply {
     /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.
     Lease { index: u64, left_ms: Option<u64> },
     /// The result of each command of a write.
-    Applied(#[serde(with = "v4::results")] Vec<CommandResult>),
+    Applied(#[serde(with = "quorate_table::results")] Vec<CommandResult>),
 }
 
 /// The result of a request to the leader.

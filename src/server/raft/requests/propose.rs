@@ -22,6 +22,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::impls::ProgressResponder;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{FailureReason, injected};
+use quorate_table::{COMMANDS_WEIGHT_MAX, CommandResult, LogCommand, Proposal};
 use tokio::time::Instant;
 
 use super::admission::{check_version, rejected};
@@ -29,8 +30,6 @@ use super::batcher::{BatchLimits, Batcher, until_deadline};
 use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
 use crate::raft::election::leadership::Leadership;
-use crate::raft::log_command::{CommandResult, LogCommand};
-use crate::raft::proposal::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::state_machine::Raft;
 use crate::registry::{CommandFailure, limit_rejected_metas};
 

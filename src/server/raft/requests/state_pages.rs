@@ -18,8 +18,7 @@
 use std::collections::VecDeque;
 
 use quorate_api::{Entry, Filter, Group, Holder, Name, Page, Query, QueryResult};
-
-use crate::raft::table::{QueryScope, Table};
+use quorate_table::{QueryScope, Table};
 
 /// A state has the hidden members, as the changes do. The service removes them for most watchers.
 const SCOPE: QueryScope = QueryScope { hidden: true, large_meta: Some(false) };
@@ -246,10 +245,10 @@ fn without_overlaps<'a, Key>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{Action, Command, Meta, UnixMillis};
+    use quorate_api::{Action, Meta, UnixMillis};
+    use quorate_table::{Command, Events};
 
     use super::*;
-    use crate::raft::table::Events;
 
     fn table() -> Table {
         let mut table = Table::default();

@@ -7,10 +7,9 @@
 use std::sync::Arc;
 
 use quorate_api::{FailureReason, LeaseId, Name, Outcome, Owner, Rejection};
+use quorate_table::{CommandResult, Turn};
 
-use crate::raft::log_command::CommandResult;
 use crate::raft::state_machine::StateView;
-use crate::raft::table::Turn;
 use crate::raft::waiting_requests::Subscription;
 
 /// Waits until a waiter has left its queue, in which it was at the revision `queued_at`. Returns

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{ChangeSet, Filter, Position, Revision, WatchEvent, WatchMessage};
+use quorate_table::Table;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::state_pages::StatePages;
 use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
 use crate::raft::election::status::{LeaderStatus, LeaderStatusReader, StatusChange};
-use crate::raft::table::Table;
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events that a watcher fetches from the history and buffers at a time.

@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
+use quorate_table::Damage;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ClusterMember;
-use crate::raft::formats::Damage;
 use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 
 /// An openraft value that can be converted to and from a record.

@@ -2,7 +2,6 @@
 //!
 //! - [`log`]: keeps the log in memory and on disk
 //! - [`snapshot`]: the whole table on disk
-//! - [`snapshot_format`]: the encoding of a snapshot
 //! - [`encoding`]: the encoding of openraft's types
 //! - [`disk_budget`]: how much of the disk the log and the snapshots may use
 //! - [`trim`]: when a snapshot is taken and the log is purged
@@ -13,5 +12,4 @@ pub mod disk_budget;
 pub mod encoding;
 pub mod log;
 pub mod snapshot;
-pub mod snapshot_format;
 pub mod trim;

@@ -3,7 +3,7 @@
 //! for them.
 //!
 //! A snapshot can be as large as the table, so it is written, read and sent in *pieces* of 60 KiB
-//! (see [`snapshot_format`]). A crash while it is written must not destroy the previous snapshot,
+//! (see [`snapshot`]). A crash while it is written must not destroy the previous snapshot,
 //! so each snapshot has its own id, and one small record says which id is current:
 //!
 //! ```text
@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quorate_api::committed;
+use quorate_table::{PIECE_LEN_MAX, SnapshotContent, snapshot};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
@@ -36,10 +37,8 @@ use super::disk_budget::DiskUsage;
 use super::encoding::as_record;
 use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
-use super::snapshot_format::{self, SnapshotContent};
 use crate::env::Env;
 use crate::env::disk::{is_damage, is_disk_full};
-use crate::raft::formats::pieces::PIECE_LEN_MAX;
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
 /// openraft's pair of a snapshot's metadata and its data.
@@ -300,7 +299,7 @@ impl SnapshotStore {
         content: &SnapshotContent,
     ) -> io::Result<Snapshot> {
         let mut draft = self.draft()?;
-        snapshot_format::encode(content, &mut |piece| draft.push(&piece))?;
+        snapshot::encode(content, &mut |piece| draft.push(&piece))?;
 
         let record = self.publish(meta, &draft)?;
         self.delete_garbage()?;
@@ -434,7 +433,7 @@ impl SnapshotStore {
             crc = crc32c::crc32c_append(crc, &piece);
             Ok::<_, io::Error>(piece)
         });
-        let content = committed::decode(|| snapshot_format::decode(pieces.by_ref()));
+        let content = committed::decode(|| snapshot::decode(pieces.by_ref()));
 
         // Keep reading after a decoding error, because a checksum mismatch is the more useful
         // report.

@@ -23,13 +23,13 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::injected;
 use quorate_api::injected_bugs::InjectedBugs;
+use quorate_table::PIECE_LEN_MAX;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 
 use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskCapacity, LOG_LIMIT_MIN};
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
-use crate::raft::formats::pieces::PIECE_LEN_MAX;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::types::LogId;
 

@@ -17,12 +17,11 @@ use quorate_api::{
     ConflictRecord, Contender, DeleteOutcome, Entry, FailureReason, Holder, KeepAliveReply,
     Outcome, Rejection, Revision, Role, Token, UnixMillis,
 };
+use quorate_table::{CommandResult, Proposal};
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
 
 use crate::cluster::{ClusterMember, MembershipOutcome, MembershipRejection};
-use crate::raft::log_command::CommandResult;
-use crate::raft::proposal::Proposal;
 use crate::raft::replication::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };

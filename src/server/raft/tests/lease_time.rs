@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use quorate_api::{Action, Command, UnixMillis};
+use quorate_api::{Action, UnixMillis};
+use quorate_table::{Command, Events, LeaseEvent, LeaseFacts, LogCommand, Table};
 use tokio::time::Instant;
 
 use crate::raft::lease::timers::{LeaseTimers, TimerState};
-use crate::raft::log_command::LogCommand;
-use crate::raft::table::{Events, LeaseEvent, LeaseFacts, Table};
 
 const TTL_MS: u64 = 5_000;
 const TICK_MS: u64 = 100;

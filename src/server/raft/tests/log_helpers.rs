@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftLogReader;
+use quorate_table::Proposal;
 use tempfile::TempDir;
 use test_support::temporary;
 
 use crate::env::disk::DiskFile;
 use crate::raft::RaftStartError;
-use crate::raft::proposal::Proposal;
 use crate::raft::storage::log::durable::{Barrier, Fdatasync};
 use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
 use crate::raft::types::{LogEntry, LogId};

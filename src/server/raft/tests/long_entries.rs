@@ -8,13 +8,13 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use quorate_table::Proposal;
 use tempfile::TempDir;
 
 use super::log_helpers::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
 use crate::env::system_disk::SystemDisk;
-use crate::raft::proposal::Proposal;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::storage::log::durable::{Fdatasync, SledDatabase};
 use crate::raft::storage::log::layout::{PURGED, chunk_key, piece_key};

@@ -14,6 +14,7 @@ use openraft::raft::{
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{Config, LinearizerOption, OptionalSend};
+use quorate_table::{LogCommand, Proposal};
 use tempfile::TempDir;
 use test_support::temporary;
 use tokio::sync::{mpsc, watch};
@@ -25,9 +26,7 @@ use crate::net::identity::NodeIdentity;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
 use crate::raft::election::leadership::watch_role;
-use crate::raft::log_command::LogCommand;
 use crate::raft::node::end_node_when_raft_fails;
-use crate::raft::proposal::Proposal;
 use crate::raft::replication::network::NetworkFactory;
 use crate::raft::requests::forward::NOT_LEADER;
 use crate::raft::requests::propose::propose_internal;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
-use quorate_api::{Command, Consistency, LeaseId, NodeId, UnixMillis};
+use quorate_api::{Consistency, LeaseId, NodeId, UnixMillis};
+use quorate_table::{Command, LOG_COMMAND_LEN_MAX, LogCommand, Proposal};
 
 use crate::cluster::ClusterMember;
 use crate::net::connection::FRAME_LEN_MAX;
@@ -14,9 +15,6 @@ use crate::net::identity::Purpose;
 use crate::net::tests::rpc::transport;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
-use crate::raft::formats::v4;
-use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::raft::replication::message::{
     self, AppendResponse, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -293,7 +291,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(transport.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let malformed = Proposal::from_bytes(vec![v4::log::FORMAT, 4, 0, 1, 9, 9].into());
+    let malformed = Proposal::from_bytes(vec![5, 4, 0, 1, 9, 9].into());
     // No member could apply a command of a later cluster version (protocol V2).
     let command = Command { action: register("next", "a"), node: hostile, at: UnixMillis(0) };
     let valid = Proposal::encode(&LogCommand::from(vec![command])).unwrap();

@@ -4,14 +4,14 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use quorate_api::{Action, Command, Condition, Meta, UnixMillis};
+use quorate_api::{Action, Condition, Meta, UnixMillis};
+use quorate_table::{Command, Events, Lease, Row, Table};
 use test_support::temporary;
 
 use super::snapshots::old_registration;
 use crate::raft::storage::backup::{self, BackupDraft, BackupError};
 use crate::raft::storage::log::durable::Fdatasync;
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::table::{Events, Lease, Row, Table};
 use crate::tests::clusters::test_env;
 use crate::{FIRST_REVISION_MAX, Source, restore};
 

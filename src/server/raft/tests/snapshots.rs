@@ -12,20 +12,17 @@ use futures_util::stream;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine};
-use quorate_api::{Action, Command, Condition, Holder, Meta, Page, Query, QueryResult, UnixMillis};
+use quorate_api::{Action, Condition, Holder, Meta, Page, Query, QueryResult, UnixMillis};
+use quorate_table::{Command, Events, LogCommand, Proposal, SnapshotContent, snapshot};
 use test_support::own_process::in_own_process;
 
 use super::log_helpers::{self, Gate, as_killed, directory, entries};
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
-use crate::raft::log_command::LogCommand;
-use crate::raft::proposal::Proposal;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::storage::backup::read_survivor;
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::Events;
 use crate::raft::types::{LogEntry, LogId, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
 use crate::tests::clusters::test_env;
@@ -56,7 +53,7 @@ fn pieces(content: &SnapshotContent) -> Vec<Vec<u8>> {
         pieces.push(piece.to_vec());
         Ok(())
     };
-    snapshot_format::encode(content, &mut take).unwrap();
+    snapshot::encode(content, &mut take).unwrap();
     pieces
 }
 

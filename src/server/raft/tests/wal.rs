@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
+use quorate_table::Proposal;
 use tempfile::TempDir;
 
 use super::log_helpers::{
@@ -19,7 +20,6 @@ use super::log_helpers::{
 };
 use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
-use crate::raft::proposal::Proposal;
 use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
 use crate::raft::storage::log::layout::{DATA_FORMAT, META, WAL_GENERATION};
 use crate::raft::storage::log::store::LogStore;

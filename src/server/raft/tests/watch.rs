@@ -8,13 +8,13 @@ use quorate_api::{
     Change, ChangeSet, Entry, Filter, Holder, Meta, Position, Revision, Token, UnixMillis,
     WatchEvent, WatchMessage,
 };
+use quorate_table::Table;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::feed::Feed;
 use crate::raft::election::status::LeaderStatus;
 use crate::raft::requests::watch::{RaftWatch, WatchSource};
-use crate::raft::table::Table;
 use crate::registry::{WatchFailure, WatchStream};
 
 /// An arbitrary cluster id, which every position carries.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use quorate_api::NodeId;
-use quorate_server::internals::raft::{LogId, RaftInsight, Table};
+use quorate_server::internals::raft::{LogId, RaftInsight};
+use quorate_table::Table;
 
 /// The Raft state that has been observed on all nodes so far.
 #[derive(Default)]

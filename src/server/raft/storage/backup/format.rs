@@ -7,7 +7,7 @@
 //! The header is a [`BackupHeader`] in the postcard format. It says where the table is from, and
 //! has the table's length and checksum. It is the same in all versions, so that any release can
 //! verify a download, and name the release that wrote a file. The table is encoded like a
-//! [snapshot](snapshot_format).
+//! [snapshot](snapshot).
 //!
 //! A backup passes through three steps:
 //!
@@ -25,11 +25,10 @@ use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use quorate_api::{UnixMillis, committed};
+use quorate_table::{SnapshotContent, Table, snapshot};
 use serde::{Deserialize, Serialize};
 
 use super::offline::offline_env;
-use crate::raft::storage::snapshot_format::{self, SnapshotContent};
-use crate::raft::table::Table;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
 /// The size of the two fields before the header: its length and its checksum.
@@ -85,14 +84,14 @@ impl BackupDraft {
         // The header comes first in the file, but it needs the length and checksum of the table.
         let mut len = 0;
         let mut crc = 0;
-        snapshot_format::encode(&content, &mut |piece| {
+        snapshot::encode(&content, &mut |piece| {
             len += piece.len() as u64;
             crc = crc32c::crc32c_append(crc, &piece);
             Ok(())
         })?;
 
         let header = BackupHeader {
-            layout: snapshot_format::SNAPSHOT_VERSION,
+            layout: snapshot::SNAPSHOT_VERSION,
             release: release.to_owned(),
             cluster: cluster.to_owned(),
             revision,
@@ -113,7 +112,7 @@ impl BackupDraft {
     /// Writes the file in pieces.
     pub fn write(&self, sink: &mut dyn FnMut(Bytes) -> io::Result<()>) -> io::Result<()> {
         sink(self.preamble.clone())?;
-        snapshot_format::encode(&self.content, sink)
+        snapshot::encode(&self.content, sink)
     }
 }
 
@@ -127,7 +126,7 @@ pub fn read(path: &Path) -> Result<(BackupHeader, Table), BackupError> {
 
     // Verify the checksums first, so that a damaged header is not mistaken for another layout.
     let header = verify(&bytes).map_err(|defect| defect.into_error(file()))?;
-    if !snapshot_format::is_readable(header.layout) {
+    if !snapshot::is_readable(header.layout) {
         return Err(BackupError::OtherLayout { file: file(), release: header.release });
     }
 
@@ -156,8 +155,7 @@ fn verify(bytes: &[u8]) -> Result<BackupHeader, BackupDefect> {
 /// Decodes the table that follows this header.
 fn decode_table(header: &BackupHeader, content: &[u8]) -> Result<Table, BackupDefect> {
     let SnapshotContent { table, .. } =
-        committed::decode(|| snapshot_format::decode_slice(content))
-            .map_err(|_| BackupDefect::Content)?;
+        committed::decode(|| snapshot::decode_slice(content)).map_err(|_| BackupDefect::Content)?;
 
     // Checksums detect only accidents. A forged file has valid ones, so check the content too.
     if table.revision() != header.revision || header.term > TERM_MAX {
@@ -318,10 +316,10 @@ impl fmt::Display for BackupDefect {
 mod tests {
     use std::fs;
 
-    use quorate_api::{Action, Command, Meta};
+    use quorate_api::{Action, Meta};
+    use quorate_table::{Command, Events};
 
     use super::*;
-    use crate::raft::table::Events;
 
     fn table() -> Table {
         let mut table = Table::default();

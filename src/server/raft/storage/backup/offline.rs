@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use quorate_api::NodeId;
+use quorate_table::{SnapshotContent, Table};
 
 use crate::cluster::ClusterMember;
 use crate::env::Env;
@@ -30,8 +31,6 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::storage::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use crate::raft::storage::log::store::{LogLimits, LogStore};
 use crate::raft::storage::snapshot::SnapshotStore;
-use crate::raft::storage::snapshot_format::SnapshotContent;
-use crate::raft::table::Table;
 use crate::raft::types::{LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 
 /// The time to wait for the log store to close.

@@ -16,10 +16,11 @@
 
 use std::io;
 
+use quorate_table::LOG_COMMAND_LEN_MAX;
+
 use super::cache;
 use super::durable::SledDatabase;
 use super::layout::{self, ChunkReader, ChunkWriter, EncodedChunk, RowKey};
-use crate::raft::proposal::LOG_COMMAND_LEN_MAX;
 use crate::raft::types::LogEntry;
 
 /// Maximum number of rows in one [`PurgeBatch`], so that a long purge does not hold up appends.

@@ -33,10 +33,9 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
+use quorate_table::{Damage, Proposal};
 
 use crate::env::disk::DatabaseRow;
-use crate::raft::formats::Damage;
-use crate::raft::proposal::Proposal;
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, RaftMembership};
 

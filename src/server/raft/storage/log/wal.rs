@@ -208,10 +208,10 @@ mod tests {
 
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
+    use quorate_table::Proposal;
 
     use super::*;
     use crate::env::system_disk::SystemDisk;
-    use crate::raft::proposal::Proposal;
     use crate::raft::types::LogId;
 
     fn entry(index: u64, content: &[u8]) -> LogEntry {

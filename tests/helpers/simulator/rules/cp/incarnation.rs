@@ -7,8 +7,9 @@ use openraft::EntryPayload;
 use quorate_api::NodeId;
 use quorate_server::internals::net::Purpose;
 use quorate_server::internals::raft::{
-    LogCommand, LogEntry, LogId, RaftGauges, RaftInsight, RaftNode, RaftRequest, SmallRequest, Vote,
+    LogEntry, LogId, RaftGauges, RaftInsight, RaftNode, RaftRequest, SmallRequest, Vote,
 };
+use quorate_table::LogCommand;
 
 use super::TICK_MS;
 use super::contacts::{FollowerContact, LeaderContact};

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use quorate_api::{LeaseId, Mode};
+use quorate_server::internals::raft::ForwardRequest;
 use quorate_server::internals::raft::forward::ForwardReply;
-use quorate_server::internals::raft::{ForwardRequest, LogCommand};
+use quorate_table::LogCommand;
 use serde_json::Value;
 
 use super::context::{Context, HANG_MS, at_least, at_most};

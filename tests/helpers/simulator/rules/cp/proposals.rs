@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use quorate_api::FailureReason;
 use quorate_server::internals::CommandFailure;
-use quorate_server::internals::raft::{ForwardRequest, LogCommand, RaftRequest};
+use quorate_server::internals::raft::{ForwardRequest, RaftRequest};
+use quorate_table::LogCommand;
 
 use super::Check;
 use super::context::{Context, at_least, at_most};

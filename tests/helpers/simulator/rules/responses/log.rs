@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use openraft::EntryPayload;
 use quorate_server::internals::net::Purpose;
 use quorate_server::internals::raft::rpc::decode_request;
-use quorate_server::internals::raft::{LogCommand, LogId, Proposal, RaftRequest};
+use quorate_server::internals::raft::{LogId, RaftRequest};
+use quorate_table::{LogCommand, Proposal};
 
 use crate::rules::wire::frames::Frame;
 

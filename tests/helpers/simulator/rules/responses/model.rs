@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use quorate_api::{
-    Action, Change, Command, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Guard,
-    Holder, LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
+    Action, Change, Condition, CredentialName, DeleteOutcome, EndReason, Entry, Guard, Holder,
+    LeaseEpoch, LeaseId, LeaseInfo, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
 };
-use quorate_server::internals::raft::{LogCommand, Table, Write};
+use quorate_table::{Command, LogCommand, Table, Write};
 
 /// The key of an entry. All names come before all members, as they do in a watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use quorate_api::{
-    Action, BatchBody, Command, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
+    Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
     GuardBody, JoinBody, LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection,
     Token, UnixMillis, batch, committed, read,
 };
-use quorate_server::internals::raft::Proposal;
+use quorate_table::{Command, Proposal};
 
 use super::Arrival;
 use super::model::{AppliedCommand, Key, Model};

@@ -13,10 +13,9 @@ use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
     KeepAliveResult, create, execute, id, keep, keep_all, status,
 };
-use quorate_server::internals::raft::{
-    Contacts, ForwardRequest, Forwarder, LogCommand, Proposal, RaftConfig,
-};
+use quorate_server::internals::raft::{Contacts, ForwardRequest, Forwarder, RaftConfig};
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
+use quorate_table::{LogCommand, Proposal};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};

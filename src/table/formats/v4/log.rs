@@ -1,0 +1,502 @@
+//! Log commands from cluster version 4 on: a [`Header`], and then a sequence of records.
+//!
+//! The header has all that the leader needs to merge writes, so that it only has to copy bytes:
+//!
+//! ```text
+//!           FORMAT | version | commands | records
+//! write A        5 |       4 |        1 | A
+//! write B        5 |       4 |        1 | B
+//! merged         5 |       4 |        2 | A | B
+//! ```
+
+use minicbor::{Decode, Decoder, Encode};
+use quorate_api::{Action, Condition, Guard, LeaseEpoch, Revision, Token, UnixMillis};
+
+use super::credentials::EditRecord;
+use super::{
+    TermsRecord, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
+};
+use crate::command::{Author, Command, LogCommand, VERSION_MAX, Write};
+use crate::formats::Damage;
+
+/// The first byte of a log command.
+pub const FORMAT: u8 = 5;
+/// The length of the header, including [`FORMAT`].
+const HEADER_LEN: usize = 4;
+
+/// The facts about a log command that can be read without decoding it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Header {
+    /// The lowest cluster version that has all fields of the records. It takes one byte.
+    pub version: u16,
+    /// The number of client commands in all records, in big-endian order.
+    pub commands: u16,
+}
+
+impl Header {
+    /// Returns the header of a log command, or `None` if it has another format.
+    pub fn of(bytes: &[u8]) -> Option<Self> {
+        let [FORMAT, version, high, low, ..] = *bytes else { return None };
+        Some(Self { version: version.into(), commands: u16::from_be_bytes([high, low]) })
+    }
+
+    fn describe(log_command: &LogCommand) -> Self {
+        // A batch this long is rejected anyway, and must not pass for a short one.
+        let commands = u16::try_from(log_command.commands().count()).unwrap_or(u16::MAX);
+        Self { version: log_command.min_version(), commands }
+    }
+
+    fn append(self, bytes: &mut Vec<u8>) {
+        let [high, low] = self.commands.to_be_bytes();
+        bytes.extend([FORMAT, self.version as u8, high, low]);
+    }
+}
+
+/// An item of a log command. Only writes are ever merged.
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum LogRecord<'a> {
+    #[n(0)]
+    Write {
+        #[b(0)]
+        commands: Vec<CommandRecord<'a>>,
+        #[b(1)]
+        by: Option<&'a str>,
+        #[b(2)]
+        epoch: Option<EpochRecord<'a>>,
+        #[n(3)]
+        defers_release: Option<bool>,
+        #[n(4)]
+        first_revision: Option<u64>,
+        #[n(5)]
+        keeps_metadata: Option<bool>,
+        #[n(6)]
+        waits: Option<bool>,
+        #[b(7)]
+        guards: Option<Vec<GuardRecord<'a>>>,
+        /// The author's credential, which is empty if it has none.
+        #[b(8)]
+        author: Option<&'a str>,
+        #[n(9)]
+        hides_members: Option<bool>,
+        #[b(10)]
+        terms: Option<TermsRecord<'a>>,
+    },
+    #[n(1)]
+    Expire {
+        #[n(0)]
+        leases: Vec<u64>,
+        #[n(1)]
+        at: Option<u64>,
+    },
+    #[n(2)]
+    Release {
+        #[n(0)]
+        lease: u64,
+        #[n(1)]
+        entries_max: u64,
+        #[n(2)]
+        at: Option<u64>,
+    },
+    #[n(3)]
+    Credentials(#[n(0)] Vec<EditRecord>),
+}
+
+#[derive(Encode, Decode)]
+struct EpochRecord<'a> {
+    #[b(0)]
+    lease: &'a str,
+    #[n(1)]
+    incarnation: u64,
+    #[n(2)]
+    epoch: u64,
+}
+
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum GuardRecord<'a> {
+    #[n(0)]
+    Token(#[b(0)] &'a str, #[n(1)] u64),
+    #[n(1)]
+    Revision(#[b(0)] &'a str, #[n(1)] u64),
+    #[n(2)]
+    Absent(#[b(0)] &'a str),
+}
+
+#[derive(Encode, Decode)]
+struct CommandRecord<'a> {
+    #[b(0)]
+    action: ActionRecord<'a>,
+    #[n(1)]
+    node: u64,
+    #[n(2)]
+    at: u64,
+}
+
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum ActionRecord<'a> {
+    #[n(0)]
+    Register {
+        #[b(0)]
+        name: &'a str,
+        #[b(1)]
+        owner: &'a str,
+        #[n(2)]
+        condition: ConditionRecord,
+        #[b(3)]
+        lease: Option<&'a str>,
+        #[b(4)]
+        meta: Option<&'a str>,
+    },
+    #[n(1)]
+    Unregister {
+        #[b(0)]
+        name: &'a str,
+        #[n(1)]
+        token: Option<u64>,
+    },
+    #[n(2)]
+    Join {
+        #[b(0)]
+        group: &'a str,
+        #[b(1)]
+        member: &'a str,
+        #[b(2)]
+        lease: Option<&'a str>,
+        #[b(3)]
+        meta: Option<&'a str>,
+    },
+    #[n(3)]
+    Leave {
+        #[b(0)]
+        group: &'a str,
+        #[b(1)]
+        member: &'a str,
+        #[n(2)]
+        token: Option<u64>,
+    },
+    #[n(4)]
+    CreateLease {
+        #[n(0)]
+        ttl_ms: u64,
+        #[b(1)]
+        lease: Option<&'a str>,
+        #[b(2)]
+        credential: Option<&'a str>,
+    },
+    #[n(5)]
+    RevokeLease {
+        #[b(0)]
+        lease: &'a str,
+        #[b(1)]
+        by: Option<&'a str>,
+    },
+}
+
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum ConditionRecord {
+    #[n(0)]
+    Free,
+    #[n(1)]
+    Takeover,
+    #[n(2)]
+    Token {
+        #[n(0)]
+        token: u64,
+    },
+    #[n(3)]
+    Unchanged {
+        #[n(0)]
+        revision: u64,
+    },
+    #[n(4)]
+    Present,
+    #[n(5)]
+    Absent,
+}
+
+/// Appends a log command.
+pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
+    Header::describe(log_command).append(bytes);
+    match log_command {
+        LogCommand::Writes(writes) => {
+            for write in writes {
+                append(&write_record(write), bytes);
+            }
+        }
+        LogCommand::Expire { leases, at } => {
+            append(&LogRecord::Expire { leases: leases.clone(), at: at.map(|at| at.0) }, bytes);
+        }
+        &LogCommand::Release { lease, entries_max, at } => {
+            append(&LogRecord::Release { lease, entries_max, at: at.map(|at| at.0) }, bytes);
+        }
+        LogCommand::Credentials(edits) => {
+            append(&LogRecord::Credentials(edits.iter().cloned().map(Into::into).collect()), bytes);
+        }
+    }
+}
+
+fn write_record(write: &Write) -> LogRecord<'_> {
+    let Write {
+        commands,
+        guards,
+        author,
+        by,
+        epoch,
+        first_revision,
+        keeps_metadata,
+        waits,
+        hides_members,
+        terms,
+        defers_release,
+        detaches_members,
+    } = write;
+    debug_assert!(!detaches_members, "only entries of version 3 detach members");
+
+    LogRecord::Write {
+        commands: commands.iter().map(CommandRecord::from).collect(),
+        by: by.as_ref().map(|by| by.as_str()),
+        epoch: epoch.as_ref().map(|LeaseEpoch { lease, incarnation, epoch }| EpochRecord {
+            lease: lease.as_str(),
+            incarnation: *incarnation,
+            epoch: *epoch,
+        }),
+        defers_release: defers_release.then_some(true),
+        first_revision: *first_revision,
+        keeps_metadata: keeps_metadata.then_some(true),
+        waits: waits.then_some(true),
+        hides_members: hides_members.then_some(true),
+        terms: terms.as_ref().map(Into::into),
+        author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
+        guards: guards.as_ref().map(|guards| guards.iter().map(GuardRecord::from).collect()),
+    }
+}
+
+/// Decodes a log command that begins with [`FORMAT`].
+pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
+    let header = Header::of(bytes).ok_or_else(|| Damage("it is truncated".to_owned()))?;
+    if header.version > VERSION_MAX {
+        return Err(Damage(format!("it needs cluster version {}", header.version)));
+    }
+
+    // The leader trusts the header when it admits and merges writes.
+    let log_command = decode_records(&bytes[HEADER_LEN..])?;
+    if Header::describe(&log_command) != header {
+        return Err(Damage("its header does not match its content".to_owned()));
+    }
+    Ok(log_command)
+}
+
+fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
+    let mut decoder = Decoder::new(records);
+    let mut writes = Vec::new();
+
+    while decoder.position() < records.len() {
+        let record = decoder.decode()?;
+        let is_only_record = writes.is_empty() && decoder.position() == records.len();
+        match record {
+            LogRecord::Write {
+                commands,
+                by,
+                epoch,
+                defers_release,
+                first_revision,
+                keeps_metadata,
+                waits,
+                guards,
+                author,
+                hides_members,
+                terms,
+            } => writes.push(Write {
+                author: author.map(author_of).transpose()?,
+                guards: guards
+                    .map(|it| it.into_iter().map(Guard::try_from).collect())
+                    .transpose()?,
+                commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
+                by: optional_text(by)?,
+                epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
+                first_revision,
+                keeps_metadata: keeps_metadata.unwrap_or(false),
+                waits: waits.unwrap_or(false),
+                hides_members: hides_members.unwrap_or(false),
+                terms: terms.map(TryInto::try_into).transpose()?,
+                defers_release: defers_release.unwrap_or(false),
+                detaches_members: false,
+            }),
+            LogRecord::Expire { leases, at } if is_only_record => {
+                return Ok(LogCommand::Expire { leases, at: at.map(UnixMillis) });
+            }
+            LogRecord::Release { lease, entries_max, at } if is_only_record => {
+                return Ok(LogCommand::Release { lease, entries_max, at: at.map(UnixMillis) });
+            }
+            LogRecord::Credentials(edits) if is_only_record => {
+                let edits = edits.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
+                return Ok(LogCommand::Credentials(edits));
+            }
+            LogRecord::Expire { .. } | LogRecord::Release { .. } | LogRecord::Credentials(_) => {
+                return Err(Damage("it merges records that are not writes".to_owned()));
+            }
+        }
+    }
+    Ok(LogCommand::Writes(writes))
+}
+
+fn author_of(credential: &str) -> Result<Author, Damage> {
+    let credential = if credential.is_empty() { None } else { Some(text(credential)?) };
+    Ok(Author { credential })
+}
+
+/// Returns whether both are single commands of the same version.
+pub fn can_merge(one: &[u8], other: &[u8]) -> bool {
+    Header::of(one).is_some_and(|header| header.commands == 1 && Header::of(other) == Some(header))
+}
+
+/// Combines log commands that [`can_merge`]. Returns `None` if they have another format.
+pub fn merge<'a>(entries: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Option<Vec<u8>> {
+    let first = Header::of(entries.clone().next()?)?;
+
+    let mut bytes = Vec::with_capacity(entries.clone().map(<[u8]>::len).sum());
+    Header { commands: entries.len().try_into().ok()?, ..first }.append(&mut bytes);
+    for entry in entries {
+        bytes.extend_from_slice(&entry[HEADER_LEN..]);
+    }
+    Some(bytes)
+}
+
+impl TryFrom<EpochRecord<'_>> for LeaseEpoch {
+    type Error = Damage;
+
+    fn try_from(EpochRecord { lease, incarnation, epoch }: EpochRecord) -> Result<Self, Damage> {
+        Ok(Self { lease: text(lease)?, incarnation, epoch })
+    }
+}
+
+impl<'a> From<&'a Guard> for GuardRecord<'a> {
+    fn from(guard: &'a Guard) -> Self {
+        let name = guard.name().as_str();
+        match guard {
+            Guard::Token(_, token) => Self::Token(name, token_number(*token)),
+            Guard::Revision(_, revision) => Self::Revision(name, revision_number(revision)),
+            Guard::Absent(_) => Self::Absent(name),
+        }
+    }
+}
+
+impl TryFrom<GuardRecord<'_>> for Guard {
+    type Error = Damage;
+
+    fn try_from(record: GuardRecord) -> Result<Self, Damage> {
+        Ok(match record {
+            GuardRecord::Token(name, token) => Self::Token(text(name)?, Token::Cp(token)),
+            GuardRecord::Revision(name, at) => Self::Revision(text(name)?, Revision::Cp(at)),
+            GuardRecord::Absent(name) => Self::Absent(text(name)?),
+        })
+    }
+}
+
+impl<'a> From<&'a Command> for CommandRecord<'a> {
+    fn from(Command { action, node, at }: &'a Command) -> Self {
+        let action = match action {
+            Action::Register { name, owner, meta, lease, condition } => ActionRecord::Register {
+                name: name.as_str(),
+                owner: owner.as_str(),
+                condition: condition.into(),
+                lease: lease.as_ref().map(|lease| lease.as_str()),
+                meta: meta_text(meta),
+            },
+            Action::Unregister { name, token } => {
+                ActionRecord::Unregister { name: name.as_str(), token: token.map(token_number) }
+            }
+            Action::Join { group, member, meta, lease } => ActionRecord::Join {
+                group: group.as_str(),
+                member: member.as_str(),
+                lease: lease.as_ref().map(|lease| lease.as_str()),
+                meta: meta_text(meta),
+            },
+            Action::Leave { group, member, token } => ActionRecord::Leave {
+                group: group.as_str(),
+                member: member.as_str(),
+                token: token.map(token_number),
+            },
+            Action::CreateLease { lease, ttl_ms, credential } => ActionRecord::CreateLease {
+                ttl_ms: *ttl_ms,
+                lease: lease.as_ref().map(|lease| lease.as_str()),
+                credential: credential.as_ref().map(|credential| credential.as_str()),
+            },
+            Action::RevokeLease { lease, by } => ActionRecord::RevokeLease {
+                lease: lease.as_str(),
+                by: by.as_ref().map(|by| by.as_str()),
+            },
+        };
+        Self { action, node: *node, at: at.0 }
+    }
+}
+
+impl TryFrom<CommandRecord<'_>> for Command {
+    type Error = Damage;
+
+    fn try_from(CommandRecord { action, node, at }: CommandRecord) -> Result<Self, Damage> {
+        let action = match action {
+            ActionRecord::Register { name, owner, condition, lease, meta } => Action::Register {
+                name: text(name)?,
+                owner: text(owner)?,
+                meta: meta_of(meta)?,
+                lease: optional_text(lease)?,
+                condition: condition.into(),
+            },
+            ActionRecord::Unregister { name, token } => {
+                Action::Unregister { name: text(name)?, token: token.map(Token::Cp) }
+            }
+            ActionRecord::Join { group, member, lease, meta } => Action::Join {
+                group: text(group)?,
+                member: text(member)?,
+                meta: meta_of(meta)?,
+                lease: optional_text(lease)?,
+            },
+            ActionRecord::Leave { group, member, token } => Action::Leave {
+                group: text(group)?,
+                member: text(member)?,
+                token: token.map(Token::Cp),
+            },
+            ActionRecord::CreateLease { ttl_ms, lease, credential } => Action::CreateLease {
+                lease: optional_text(lease)?,
+                ttl_ms,
+                credential: optional_text(credential)?,
+            },
+            ActionRecord::RevokeLease { lease, by } => {
+                Action::RevokeLease { lease: text(lease)?, by: optional_text(by)? }
+            }
+        };
+        Ok(Self { action, node, at: UnixMillis(at) })
+    }
+}
+
+impl From<&Condition> for ConditionRecord {
+    fn from(condition: &Condition) -> Self {
+        match condition {
+            Condition::Free => Self::Free,
+            Condition::Takeover => Self::Takeover,
+            Condition::Token(token) => Self::Token { token: token_number(*token) },
+            Condition::Unchanged(revision) => {
+                Self::Unchanged { revision: revision_number(revision) }
+            }
+            Condition::Present => Self::Present,
+            Condition::Absent => Self::Absent,
+        }
+    }
+}
+
+impl From<ConditionRecord> for Condition {
+    fn from(record: ConditionRecord) -> Self {
+        match record {
+            ConditionRecord::Free => Self::Free,
+            ConditionRecord::Takeover => Self::Takeover,
+            ConditionRecord::Token { token } => Self::Token(Token::Cp(token)),
+            ConditionRecord::Unchanged { revision } => Self::Unchanged(Revision::Cp(revision)),
+            ConditionRecord::Present => Self::Present,
+            ConditionRecord::Absent => Self::Absent,
+        }
+    }
+}
