@@ -10,7 +10,7 @@ use super::{append, text};
 use crate::credentials::{ClusterCredentials, CredentialEdit, IssuedToken, Rights, TokenHash};
 use crate::formats::Damage;
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
 pub(super) enum EditRecord {
     #[n(0)]

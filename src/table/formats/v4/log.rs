@@ -9,6 +9,7 @@
 //! merged         5 |       4 |        2 | A | B
 //! ```
 
+use minicbor::decode::Error;
 use minicbor::{Decode, Decoder, Encode};
 use quorate_api::{Action, Condition, Guard, LeaseEpoch, Revision, Token, UnixMillis};
 
@@ -53,9 +54,9 @@ impl Header {
 }
 
 /// An item of a log command. Only writes are ever merged.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum LogRecord<'a> {
+pub(super) enum LogRecord<'a> {
     #[n(0)]
     Write {
         #[b(0)]
@@ -73,7 +74,7 @@ enum LogRecord<'a> {
         #[n(6)]
         waits: Option<bool>,
         #[b(7)]
-        guards: Option<Vec<GuardRecord<'a>>>,
+        guards: Option<Guards<'a>>,
         /// The author's credential, which is empty if it has none.
         #[b(8)]
         author: Option<&'a str>,
@@ -102,19 +103,31 @@ enum LogRecord<'a> {
     Credentials(#[n(0)] Vec<EditRecord>),
 }
 
-#[derive(Encode, Decode)]
-struct EpochRecord<'a> {
+#[derive(Debug, Encode, Decode)]
+pub(super) struct EpochRecord<'a> {
     #[b(0)]
-    lease: &'a str,
+    pub lease: &'a str,
     #[n(1)]
-    incarnation: u64,
+    pub incarnation: u64,
     #[n(2)]
-    epoch: u64,
+    pub epoch: u64,
 }
 
-#[derive(Encode, Decode)]
+/// The guards of a write. minicbor reads an optional field with an unknown variant as `None`, which
+/// would apply the write without any guard, so this decoder reports another error.
+#[derive(Debug, Encode)]
+#[cbor(transparent)]
+pub(super) struct Guards<'a>(#[b(0)] pub Vec<GuardRecord<'a>>);
+
+impl<'b: 'a, 'a, C> Decode<'b, C> for Guards<'a> {
+    fn decode(decoder: &mut Decoder<'b>, context: &mut C) -> Result<Self, Error> {
+        Vec::decode(decoder, context).map(Self).map_err(Error::message)
+    }
+}
+
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum GuardRecord<'a> {
+pub(super) enum GuardRecord<'a> {
     #[n(0)]
     Token(#[b(0)] &'a str, #[n(1)] u64),
     #[n(1)]
@@ -123,19 +136,19 @@ enum GuardRecord<'a> {
     Absent(#[b(0)] &'a str),
 }
 
-#[derive(Encode, Decode)]
-struct CommandRecord<'a> {
+#[derive(Debug, Encode, Decode)]
+pub(super) struct CommandRecord<'a> {
     #[b(0)]
-    action: ActionRecord<'a>,
+    pub action: ActionRecord<'a>,
     #[n(1)]
-    node: u64,
+    pub node: u64,
     #[n(2)]
-    at: u64,
+    pub at: u64,
 }
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum ActionRecord<'a> {
+pub(super) enum ActionRecord<'a> {
     #[n(0)]
     Register {
         #[b(0)]
@@ -194,13 +207,13 @@ enum ActionRecord<'a> {
     },
 }
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum ConditionRecord {
+pub(super) enum ConditionRecord {
     #[n(0)]
-    Free,
+    Free {},
     #[n(1)]
-    Takeover,
+    Takeover {},
     #[n(2)]
     Token {
         #[n(0)]
@@ -212,9 +225,9 @@ enum ConditionRecord {
         revision: u64,
     },
     #[n(4)]
-    Present,
+    Present {},
     #[n(5)]
-    Absent,
+    Absent {},
 }
 
 /// Appends a log command.
@@ -270,7 +283,7 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         hides_members: hides_members.then_some(true),
         terms: terms.as_ref().map(Into::into),
         author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
-        guards: guards.as_ref().map(|guards| guards.iter().map(GuardRecord::from).collect()),
+        guards: guards.as_ref().map(|it| Guards(it.iter().map(GuardRecord::from).collect())),
     }
 }
 
@@ -289,7 +302,7 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
     Ok(log_command)
 }
 
-fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
+pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
     let mut decoder = Decoder::new(records);
     let mut writes = Vec::new();
 
@@ -312,7 +325,7 @@ fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
             } => writes.push(Write {
                 author: author.map(author_of).transpose()?,
                 guards: guards
-                    .map(|it| it.into_iter().map(Guard::try_from).collect())
+                    .map(|it| it.0.into_iter().map(Guard::try_from).collect())
                     .transpose()?,
                 commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
                 by: optional_text(by)?,
@@ -476,14 +489,14 @@ impl TryFrom<CommandRecord<'_>> for Command {
 impl From<&Condition> for ConditionRecord {
     fn from(condition: &Condition) -> Self {
         match condition {
-            Condition::Free => Self::Free,
-            Condition::Takeover => Self::Takeover,
+            Condition::Free => Self::Free {},
+            Condition::Takeover => Self::Takeover {},
             Condition::Token(token) => Self::Token { token: token_number(*token) },
             Condition::Unchanged(revision) => {
                 Self::Unchanged { revision: revision_number(revision) }
             }
-            Condition::Present => Self::Present,
-            Condition::Absent => Self::Absent,
+            Condition::Present => Self::Present {},
+            Condition::Absent => Self::Absent {},
         }
     }
 }
@@ -491,12 +504,12 @@ impl From<&Condition> for ConditionRecord {
 impl From<ConditionRecord> for Condition {
     fn from(record: ConditionRecord) -> Self {
         match record {
-            ConditionRecord::Free => Self::Free,
-            ConditionRecord::Takeover => Self::Takeover,
+            ConditionRecord::Free {} => Self::Free,
+            ConditionRecord::Takeover {} => Self::Takeover,
             ConditionRecord::Token { token } => Self::Token(Token::Cp(token)),
             ConditionRecord::Unchanged { revision } => Self::Unchanged(Revision::Cp(revision)),
-            ConditionRecord::Present => Self::Present,
-            ConditionRecord::Absent => Self::Absent,
+            ConditionRecord::Present {} => Self::Present,
+            ConditionRecord::Absent {} => Self::Absent,
         }
     }
 }

@@ -5,7 +5,8 @@
 //! a record can gain an `Option` with the next number. If that field changes a result, it also
 //! needs the next cluster version, because a server that skipped it would diverge (protocol V2).
 //!
-//! `#[b(1)]` numbers a field that borrows from the input, and `#[n(1)]` any other field.
+//! `#[b(1)]` numbers a field that borrows from the input, and `#[n(1)]` any other field. A variant
+//! without fields needs braces, or else minicbor does not skip the fields that it gains.
 //!
 //! - [`log`]: log commands
 //! - [`results`]: the results of commands, which the leader sends to a follower
@@ -16,6 +17,8 @@ pub mod credentials;
 pub mod log;
 pub mod results;
 pub mod snapshot;
+#[cfg(test)]
+mod tests;
 
 use minicbor::{Decode, Encode};
 use quorate_api::{IdentError, LeaseTerms, Meta, Revision, Token, committed};
@@ -57,7 +60,7 @@ fn meta_of(value: Option<&str>) -> Result<Meta, Damage> {
     }
 }
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct TermsRecord<'a> {
     #[n(0)]
     linger_ms: u64,

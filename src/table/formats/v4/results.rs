@@ -15,18 +15,18 @@ use crate::formats::Damage;
 /// The initial capacity of the buffer for each result. It fits a usual entry.
 const RESULT_LEN_USUAL: usize = 128;
 
-#[derive(Encode, Decode)]
-struct ResultRecord<'a> {
+#[derive(Debug, Encode, Decode)]
+pub(super) struct ResultRecord<'a> {
     #[b(0)]
-    outcome: OutcomeRecord<'a>,
+    pub outcome: OutcomeRecord<'a>,
     #[n(1)]
-    revision: u64,
+    pub revision: u64,
 }
 
 /// An outcome or a rejection, without the fields that only `ap` uses.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum OutcomeRecord<'a> {
+pub(super) enum OutcomeRecord<'a> {
     #[n(0)]
     Granted {
         #[b(0)]
@@ -38,9 +38,9 @@ enum OutcomeRecord<'a> {
         entry: EntryRecord<'a>,
     },
     #[n(2)]
-    EndedNow,
+    EndedNow {},
     #[n(3)]
-    EndedBefore,
+    EndedBefore {},
     #[n(4)]
     LeaseCreated {
         #[b(0)]
@@ -61,7 +61,7 @@ enum OutcomeRecord<'a> {
         current: EntryRecord<'a>,
     },
     #[n(7)]
-    NotFound,
+    NotFound {},
     #[n(8)]
     TokenStale {
         #[b(0)]
@@ -78,13 +78,13 @@ enum OutcomeRecord<'a> {
         current: EntryRecord<'a>,
     },
     #[n(11)]
-    LeaseUnknown,
+    LeaseUnknown {},
     #[n(12)]
-    LeaseExpired,
+    LeaseExpired {},
     #[n(13)]
-    LeaseTaken,
+    LeaseTaken {},
     #[n(14)]
-    LeaseForeign,
+    LeaseForeign {},
     #[n(15)]
     MemberLeased {
         #[b(0)]
@@ -108,38 +108,38 @@ enum OutcomeRecord<'a> {
         current: Option<EntryRecord<'a>>,
     },
     #[n(19)]
-    Aborted,
+    Aborted {},
     #[n(20)]
-    LeaseFull,
+    LeaseFull {},
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
-#[derive(Encode, Decode)]
-struct EntryRecord<'a> {
+#[derive(Debug, Encode, Decode)]
+pub(super) struct EntryRecord<'a> {
     #[n(0)]
-    is_member: bool,
+    pub is_member: bool,
     #[b(1)]
-    key: &'a str,
+    pub key: &'a str,
     #[b(2)]
-    holder: &'a str,
+    pub holder: &'a str,
     #[n(3)]
-    token: u64,
+    pub token: u64,
     #[n(4)]
-    revision: u64,
+    pub revision: u64,
     #[n(5)]
-    node: u64,
+    pub node: u64,
     #[n(6)]
-    since: u64,
+    pub since: u64,
     #[b(7)]
-    lease: Option<&'a str>,
+    pub lease: Option<&'a str>,
     #[b(8)]
-    meta: Option<&'a str>,
+    pub meta: Option<&'a str>,
     #[n(9)]
-    is_meta_omitted: Option<bool>,
+    pub is_meta_omitted: Option<bool>,
     #[n(10)]
-    hidden: Option<bool>,
+    pub hidden: Option<bool>,
     #[n(11)]
-    lingering: Option<bool>,
+    pub lingering: Option<bool>,
 }
 
 pub fn serialize<S: Serializer>(
@@ -175,8 +175,8 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
         match outcome {
             Outcome::Granted { entry, hides: _ } => Self::Granted { entry: entry.into() },
             Outcome::Held { entry } => Self::Held { entry: entry.into() },
-            Outcome::Ended(DeleteOutcome::Now) => Self::EndedNow,
-            Outcome::Ended(DeleteOutcome::Before) => Self::EndedBefore,
+            Outcome::Ended(DeleteOutcome::Now) => Self::EndedNow {},
+            Outcome::Ended(DeleteOutcome::Before) => Self::EndedBefore {},
             Outcome::LeaseCreated { lease, ttl_ms } => {
                 Self::LeaseCreated { lease: lease.as_str(), ttl_ms: *ttl_ms }
             }
@@ -185,7 +185,7 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
             }
             Outcome::Rejected(rejection) => match rejection {
                 Rejection::NameTaken { current } => Self::NameTaken { current: current.into() },
-                Rejection::NotFound => Self::NotFound,
+                Rejection::NotFound => Self::NotFound {},
                 Rejection::TokenStale { current } => {
                     Self::TokenStale { current: current.as_ref().map(Into::into) }
                 }
@@ -193,10 +193,10 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                     Self::RevisionStale { current: current.as_ref().map(Into::into) }
                 }
                 Rejection::NameExists { current } => Self::NameExists { current: current.into() },
-                Rejection::LeaseUnknown => Self::LeaseUnknown,
-                Rejection::LeaseExpired => Self::LeaseExpired,
-                Rejection::LeaseTaken => Self::LeaseTaken,
-                Rejection::LeaseForeign => Self::LeaseForeign,
+                Rejection::LeaseUnknown => Self::LeaseUnknown {},
+                Rejection::LeaseExpired => Self::LeaseExpired {},
+                Rejection::LeaseTaken => Self::LeaseTaken {},
+                Rejection::LeaseForeign => Self::LeaseForeign {},
                 Rejection::MemberLeased { current } => {
                     Self::MemberLeased { current: current.into() }
                 }
@@ -206,8 +206,8 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                     let current = current.as_ref().map(Into::into);
                     Self::GuardFailed { name: name.as_str(), current }
                 }
-                Rejection::Aborted => Self::Aborted,
-                Rejection::LeaseFull => Self::LeaseFull,
+                Rejection::Aborted => Self::Aborted {},
+                Rejection::LeaseFull => Self::LeaseFull {},
             },
         }
     }
@@ -225,8 +225,8 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
                 return Ok(Self::Granted { entry: entry.try_into()?, hides: None });
             }
             Record::Held { entry } => return Ok(Self::Held { entry: entry.try_into()? }),
-            Record::EndedNow => return Ok(Self::Ended(DeleteOutcome::Now)),
-            Record::EndedBefore => return Ok(Self::Ended(DeleteOutcome::Before)),
+            Record::EndedNow {} => return Ok(Self::Ended(DeleteOutcome::Now)),
+            Record::EndedBefore {} => return Ok(Self::Ended(DeleteOutcome::Before)),
             Record::LeaseCreated { lease, ttl_ms } => {
                 return Ok(Self::LeaseCreated { lease: text(lease)?, ttl_ms });
             }
@@ -235,7 +235,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             }
 
             Record::NameTaken { current } => Rejection::NameTaken { current: current.try_into()? },
-            Record::NotFound => Rejection::NotFound,
+            Record::NotFound {} => Rejection::NotFound,
             Record::TokenStale { current } => Rejection::TokenStale { current: optional(current)? },
             Record::RevisionStale { current } => {
                 Rejection::RevisionStale { current: optional(current)? }
@@ -243,10 +243,10 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             Record::NameExists { current } => {
                 Rejection::NameExists { current: current.try_into()? }
             }
-            Record::LeaseUnknown => Rejection::LeaseUnknown,
-            Record::LeaseExpired => Rejection::LeaseExpired,
-            Record::LeaseTaken => Rejection::LeaseTaken,
-            Record::LeaseForeign => Rejection::LeaseForeign,
+            Record::LeaseUnknown {} => Rejection::LeaseUnknown,
+            Record::LeaseExpired {} => Rejection::LeaseExpired,
+            Record::LeaseTaken {} => Rejection::LeaseTaken,
+            Record::LeaseForeign {} => Rejection::LeaseForeign,
             Record::MemberLeased { current } => {
                 Rejection::MemberLeased { current: current.try_into()? }
             }
@@ -255,8 +255,8 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             Record::GuardFailed { name, current } => {
                 Rejection::GuardFailed { name: text(name)?, current: optional(current)? }
             }
-            Record::Aborted => Rejection::Aborted,
-            Record::LeaseFull => Rejection::LeaseFull,
+            Record::Aborted {} => Rejection::Aborted,
+            Record::LeaseFull {} => Rejection::LeaseFull,
         };
         Ok(Self::Rejected(rejection))
     }

@@ -21,9 +21,9 @@ pub const FORMAT: u8 = 7;
 
 /// A [`Row`], a part of the credentials, or the end. The `key` of a binding is a group if it has a
 /// `member`, and else a name.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 #[cbor(flat)]
-enum RowRecord<'a> {
+pub(super) enum RowRecord<'a> {
     #[n(0)]
     End {
         #[n(0)]
@@ -170,25 +170,25 @@ const PAST_REASONS: [PastReason; 4] = [
 ];
 const END_KINDS: [EndKind; 3] = [EndKind::Release, EndKind::Expiry, EndKind::Intervention];
 
-#[derive(Encode, Decode)]
-struct GrantRecord<'a> {
+#[derive(Debug, Encode, Decode)]
+pub(super) struct GrantRecord<'a> {
     #[n(0)]
-    token: u64,
+    pub token: u64,
     #[n(1)]
-    changed: u64,
+    pub changed: u64,
     #[n(2)]
-    node: u64,
+    pub node: u64,
     #[n(3)]
-    since: u64,
+    pub since: u64,
     #[b(4)]
-    lease: Option<&'a str>,
+    pub lease: Option<&'a str>,
     #[b(5)]
-    meta: Option<&'a str>,
+    pub meta: Option<&'a str>,
     #[n(6)]
-    superseded: Option<u64>,
+    pub superseded: Option<u64>,
     /// Present unless the grant is shown. If it is false, the grant is hidden.
     #[n(7)]
-    lingers: Option<bool>,
+    pub lingers: Option<bool>,
 }
 
 pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
@@ -230,7 +230,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
 }
 
 /// A record that no longer borrows from the input.
-enum Item {
+pub(super) enum Item {
     Row(Row),
     Credentials(CredentialEdit),
     End { revision: u64, removed: RemovedNodes },
