@@ -24,9 +24,10 @@ use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
-    LeaseEpoch, LeaseId, LeaseTerms, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX,
-    Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX, Position,
+    Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
+use quorate_table::ActionOptions;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -274,14 +275,8 @@ pub struct CommandOptions {
     pub epoch: Option<LeaseEpoch>,
     /// `cp`: the guards without which nothing is applied (protocol C22).
     pub guards: Option<Vec<Guard>>,
-    /// `cp`: whether an owner or member that already has the entry keeps its metadata.
-    pub keeps_metadata: bool,
-    /// `cp`: whether a registration joins the queue of a name that is taken.
-    pub waits: bool,
-    /// `cp`: whether members join as hidden (protocol C24).
-    pub hides_members: bool,
-    /// `cp`: the terms of the lease that the command creates or finds (protocol C24).
-    pub terms: Option<LeaseTerms>,
+    /// `cp`: the options of the action, or of each action of a batch.
+    pub action: ActionOptions,
 }
 
 impl CommandOptions {
@@ -296,10 +291,7 @@ impl CommandOptions {
             author: None,
             epoch: None,
             guards: None,
-            keeps_metadata: false,
-            waits: false,
-            hides_members: false,
-            terms: None,
+            action: ActionOptions::default(),
         }
     }
 }

@@ -41,7 +41,8 @@ pub enum LogCommand {
 /// One request of a client: a command or a batch, and the rules by which it is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// The commands, each of which gets its own revision.
+    /// The commands, each of which gets its own revision. The log stores the options once, so a
+    /// write is encoded only if its commands have the same.
     pub commands: Vec<Command>,
     /// If present, either these hold and no command is rejected, or nothing is applied (protocol
     /// C22). Otherwise a rejected command does not stop the rest.
@@ -54,19 +55,6 @@ pub struct Write {
     pub epoch: Option<LeaseEpoch>,
     /// The revision from which the table continues, if it has never changed (protocol C11).
     pub first_revision: Option<u64>,
-    /// True if an owner or member that already has the entry keeps its metadata.
-    pub keeps_metadata: bool,
-    /// True if a registration under a lease joins the queue of a name that is taken (protocol C21).
-    pub waits: bool,
-    /// True if members join as hidden (protocol C24).
-    pub hides_members: bool,
-    /// The terms that a `CreateLease` gives its lease, even an existing one (protocol C24).
-    pub terms: Option<LeaseTerms>,
-    /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
-    pub defers_release: bool,
-    /// True if a join without a lease detaches a member from its lease, instead of being rejected
-    /// (protocol H11). Only old log entries have this rule.
-    pub detaches_members: bool,
 }
 
 /// An action, with the node that received it and the time of receipt. The time is part of the
@@ -75,10 +63,40 @@ pub struct Write {
 pub struct Command {
     /// The change to apply.
     pub action: Action,
+    pub options: ActionOptions,
     /// The node that received the request from the client.
     pub node: NodeId,
     /// The wall-clock time at the receiving node.
     pub at: UnixMillis,
+}
+
+/// The variations of an action that only `cp` has. An action ignores those of other actions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ActionOptions {
+    /// True if an owner or member that already has the entry keeps its metadata.
+    pub keeps_metadata: bool,
+    /// True if a registration under a lease joins the queue of a name that is taken (protocol C21).
+    pub waits: bool,
+    /// True if a member joins as hidden (protocol C24).
+    pub hides_member: bool,
+    /// The terms that a `CreateLease` gives its lease, even an existing one (protocol C24).
+    pub terms: Option<LeaseTerms>,
+    /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
+    pub defers_release: bool,
+    /// True if a join without a lease detaches a member from its lease, instead of being rejected
+    /// (protocol H11). Only log entries of version 3 have this rule.
+    pub detaches_member: bool,
+}
+
+impl Command {
+    /// Returns a command without options.
+    pub fn new(action: Action, node: NodeId, at: UnixMillis) -> Self {
+        Self { action, options: ActionOptions::default(), node, at }
+    }
+
+    pub fn with(self, options: ActionOptions) -> Self {
+        Self { options, ..self }
+    }
 }
 
 /// The client that has sent a write.

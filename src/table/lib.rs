@@ -19,8 +19,8 @@ pub mod snapshot;
 mod state;
 
 pub use crate::command::{
-    Author, Command, CommandResult, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LogCommand, VERSION_MAX,
-    Write,
+    ActionOptions, Author, Command, CommandResult, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LogCommand,
+    VERSION_MAX, Write,
 };
 pub use crate::credentials::{
     ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,

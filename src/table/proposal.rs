@@ -39,10 +39,11 @@ const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 pub struct Proposal(Bytes);
 
 impl Proposal {
-    /// Encodes a log command, or returns `None` if it is longer than [`LOG_COMMAND_LEN_MAX`].
+    /// Encodes a log command, or returns `None` if it is longer than [`LOG_COMMAND_LEN_MAX`], or
+    /// if one of its writes is empty or has commands with different options.
     pub fn encode(log_command: &LogCommand) -> Option<Self> {
         let mut bytes = Vec::with_capacity(LOG_COMMAND_LEN_USUAL);
-        v4::log::encode(log_command, &mut bytes);
+        v4::log::encode(log_command, &mut bytes)?;
         if bytes.len() > LOG_COMMAND_LEN_MAX {
             return None;
         }
@@ -86,7 +87,7 @@ impl Proposal {
         if write.commands.iter().any(exceeds_max_ttl) {
             return Err("the lease would exceed the maximum TTL".to_owned());
         }
-        if write.terms.as_ref().is_some_and(|terms| !terms.is_valid()) {
+        if write.commands.iter().flat_map(|it| &it.options.terms).any(|it| !it.is_valid()) {
             return Err("the lease's terms exceed their limits".to_owned());
         }
         if write.commands.iter().any(is_large_join) {
@@ -180,7 +181,7 @@ mod tests {
     use crate::command::Write;
 
     fn command(action: Action) -> Command {
-        Command { action, node: 1, at: UnixMillis(0) }
+        Command::new(action, 1, UnixMillis(0))
     }
 
     fn join(member: u64, lease: Option<&str>) -> Command {

@@ -71,9 +71,7 @@ mod tests {
             let name = format!("name-{at}").parse().unwrap();
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, meta, None);
-            content
-                .table
-                .apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+            content.table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
         }
         content
     }

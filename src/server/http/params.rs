@@ -21,6 +21,7 @@ use quorate_api::path::unquote_parameter;
 use quorate_api::{
     Consistency, IDENT_LEN_MAX, Mode, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Position, Token,
 };
+use quorate_table::ActionOptions;
 use tokio::time::Instant;
 
 use super::request_error::RequestError;
@@ -374,6 +375,16 @@ impl<'q> Params<'q> {
             ));
         }
 
+        Ok(WriteOptions {
+            deadline: self.deadline()?,
+            forward: self.may_forward()?,
+            acks: acks.map_or(1, |acks| acks as usize),
+            reserves: reserves.unwrap_or(true),
+        })
+    }
+
+    /// Reads the options of a registration or a join, as far as the route has them.
+    pub fn action_options(&mut self) -> Result<ActionOptions, RequestError> {
         let keeps_metadata = self.optional_flag(&KEEP_META)?;
         if keeps_metadata.is_some() && self.mode == Mode::Ap {
             return Err(RequestError::malformed(
@@ -381,22 +392,15 @@ impl<'q> Params<'q> {
             ));
         }
 
-        let hides_members = self.flag(&JOINS_HIDDEN)?;
-        if hides_members && self.mode == Mode::Ap {
+        let hides_member = self.flag(&JOINS_HIDDEN)?;
+        if hides_member && self.mode == Mode::Ap {
             return Err(RequestError::malformed(
                 "hidden= is only valid in cp: leave the group instead",
             ));
         }
 
-        Ok(WriteOptions {
-            hides_members,
-            keeps_metadata: keeps_metadata.unwrap_or(false),
-            waits: false,
-            deadline: self.deadline()?,
-            forward: self.may_forward()?,
-            acks: acks.map_or(1, |acks| acks as usize),
-            reserves: reserves.unwrap_or(true),
-        })
+        let keeps_metadata = keeps_metadata.unwrap_or(false);
+        Ok(ActionOptions { keeps_metadata, hides_member, ..ActionOptions::default() })
     }
 
     /// Reads the [`ENTRY_OPTIONS`], or those of them that the route has.

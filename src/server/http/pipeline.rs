@@ -28,7 +28,7 @@ use super::response::Retry;
 use super::route::HandlerResult;
 use crate::limits::WindowKind;
 use crate::registry::QueryOptions;
-use crate::service::{NewEntry, Preconditions, WriteOptions};
+use crate::service::{NewEntry, WriteOptions, WriteRules};
 
 /// The bytes of a command in the log, beyond those that its client has sent.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
@@ -103,24 +103,22 @@ impl HttpRequest {
         action: Action,
         options: WriteOptions,
     ) -> impl Future<Output = HandlerResult> {
-        self.execute_guarded(action, None, options)
+        self.execute_by(action, WriteRules::default(), options)
     }
 
-    async fn execute_guarded(
+    async fn execute_by(
         &self,
         action: Action,
-        guards: Option<Vec<Guard>>,
+        rules: WriteRules,
         options: WriteOptions,
     ) -> HandlerResult {
         let epoch = self.read_epoch(slice::from_ref(&action))?;
-        let preconditions = Preconditions { epoch, guards, terms: None };
+        let rules = WriteRules { epoch, ..rules };
         self.check_large_meta(slice::from_ref(&action))?;
 
-        let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
-        let result = self
-            .service()
-            .execute(self.caller(), self.mode, action, preconditions, options)
-            .await?;
+        let retry = Retry::for_actions(slice::from_ref(&action), &rules);
+        let result =
+            self.service().execute(self.caller(), self.mode, action, rules, options).await?;
         Ok(self.command_response(result, retry))
     }
 
@@ -171,11 +169,11 @@ impl HttpRequest {
         &self,
         action: Action,
         ttl_ms: Option<u64>,
-        guards: Option<Vec<Guard>>,
+        rules: WriteRules,
         options: WriteOptions,
     ) -> HandlerResult {
         let Some(ttl_ms) = ttl_ms else {
-            return self.execute_guarded(action, guards, options).await;
+            return self.execute_by(action, rules, options).await;
         };
 
         if action.lease_bound_to().is_some() {
@@ -189,14 +187,13 @@ impl HttpRequest {
             ));
         }
         check_ttl(ttl_ms)?;
-        let preconditions = Preconditions { guards, ..Preconditions::default() };
         self.check_large_meta(slice::from_ref(&action))?;
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result = Box::pin(self.service().acquire(
             self.caller(),
             self.mode,
-            NewEntry { action, ttl_ms, preconditions },
+            NewEntry { action, ttl_ms, rules },
             options,
             self.take_window_permit(),
         ))

@@ -27,7 +27,7 @@ use serde::Serialize;
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use crate::registry::{CommandFailure, QueryFailure, WatchFailure};
-use crate::service::Preconditions;
+use crate::service::WriteRules;
 
 const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
@@ -51,8 +51,8 @@ pub(super) enum Retry {
 
 impl Retry {
     /// Returns the safety of repeating commands, with a higher epoch if they have one.
-    pub fn for_actions(actions: &[Action], preconditions: &Preconditions) -> Self {
-        let Preconditions { epoch, guards, .. } = preconditions;
+    pub fn for_actions(actions: &[Action], rules: &WriteRules) -> Self {
+        let WriteRules { epoch, guards, .. } = rules;
 
         // The first attempt may have changed a guarded name, and the retry would then be rejected.
         if guards.is_some() {

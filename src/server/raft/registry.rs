@@ -25,7 +25,7 @@ use quorate_api::{
     KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position, Provenance, Query,
     QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
 };
-use quorate_table::{Author, Command, CommandResult, Proposal, QueryScope, Write};
+use quorate_table::{ActionOptions, Author, Command, CommandResult, Proposal, QueryScope, Write};
 use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
@@ -123,8 +123,10 @@ impl Registry for RaftRegistry {
         };
         let defers_release = revoked.as_ref().is_some_and(|lease| self.is_large_lease(lease));
 
-        let write = self.write(vec![self.command(action)], defers_release, options);
-        if write.waits
+        let command =
+            self.command(action).with(ActionOptions { defers_release, ..options.action.clone() });
+        let write = self.write(vec![command], options);
+        if options.action.waits
             && let Some(reply) = Box::pin(self.read_repeated_wait(&write, options)).await?
         {
             return Ok(reply);
@@ -218,10 +220,9 @@ impl Registry for RaftRegistry {
 
         // A client's batch always goes into a single log entry (protocol C9).
         let at = UnixMillis(self.env.clock.wall_ms());
-        let commands =
-            actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let defers_release = false;
-        let write = self.write(commands, defers_release, options);
+        let command =
+            |action| Command { action, options: options.action.clone(), node: self.node, at };
+        let write = self.write(actions.into_iter().map(command).collect(), options);
         let Some(proposal) = Proposal::encode(&write.into()) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
@@ -295,12 +296,7 @@ impl Registry for RaftRegistry {
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
     /// Returns the write of a client's commands.
-    fn write(
-        &self,
-        commands: Vec<Command>,
-        defers_release: bool,
-        options: &CommandOptions,
-    ) -> Write {
+    fn write(&self, commands: Vec<Command>, options: &CommandOptions) -> Write {
         let write = Write::new(commands, options.by.as_ref(), options.epoch.clone());
 
         // Any write may be the cluster's first, until this node has applied one (protocol C11).
@@ -313,11 +309,6 @@ impl RaftRegistry {
             author: needs_author.then(|| Author { credential: options.author.clone() }),
             guards: options.guards.clone(),
             first_revision,
-            defers_release,
-            keeps_metadata: options.keeps_metadata,
-            waits: options.waits,
-            hides_members: options.hides_members,
-            terms: options.terms.clone(),
             ..write
         }
     }
@@ -343,7 +334,7 @@ impl RaftRegistry {
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
     pub(crate) fn command(&self, action: Action) -> Command {
-        Command { action, node: self.node, at: UnixMillis(self.env.clock.wall_ms()) }
+        Command::new(action, self.node, UnixMillis(self.env.clock.wall_ms()))
     }
 
     /// Returns whether a lease has too many entries to be deleted by one log entry.

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::principal::{Forbidden, Principal};
-use super::requests::{CommandResult, Preconditions, WriteOptions};
+use super::requests::{CommandResult, WriteOptions, WriteRules};
 use crate::limits::WindowPermit;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
@@ -39,7 +39,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct NewEntry {
     pub action: Action,
     pub ttl_ms: u64,
-    pub preconditions: Preconditions,
+    pub rules: WriteRules,
 }
 
 impl Service {
@@ -52,12 +52,12 @@ impl Service {
         &self,
         caller: &Principal,
         mode: Mode,
-        NewEntry { mut action, ttl_ms, preconditions }: NewEntry,
+        NewEntry { mut action, ttl_ms, rules }: NewEntry,
         options: WriteOptions,
         permit: Option<WindowPermit>,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         caller.check_action(&action)?;
-        preconditions.check_permissions(caller)?;
+        rules.check_permissions(caller)?;
 
         if let Some(rejection) = self.reject_if_taken(caller, mode, &action, options).await? {
             return Ok(rejection);
@@ -70,7 +70,7 @@ impl Service {
         let create_options = WriteOptions { acks: 1, ..options };
         let started = Instant::now();
         let created =
-            self.execute(caller, mode, create, Preconditions::default(), create_options).await?;
+            self.execute(caller, mode, create, WriteRules::default(), create_options).await?;
         let (lease, incarnation) = match created {
             Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, provenance, .. }) => {
                 (lease, provenance.incarnation)
@@ -106,7 +106,7 @@ impl Service {
             unreachable!("only names and memberships are bound to leases");
         };
         *field = Some(lease.clone());
-        let mut result = self.execute(caller, mode, action, preconditions, options).await?;
+        let mut result = self.execute(caller, mode, action, rules, options).await?;
 
         match result.as_mut().map(|reply| (&reply.value, &mut reply.provenance)) {
             Ok((Outcome::Granted { .. } | Outcome::Held { .. }, provenance)) => {

@@ -43,7 +43,7 @@ pub use self::audit::{AUDIT_WRITES, RejectedClients};
 pub use self::cluster::RelayedRequest;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, TokenError};
 pub use self::principal::{Forbidden, Principal};
-pub use self::requests::{Preconditions, WriteOptions};
+pub use self::requests::{WriteOptions, WriteRules};
 pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
 use crate::limits::OpenConnections;

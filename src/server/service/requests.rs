@@ -14,10 +14,10 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, LeaseTerms, Mode, Name,
-    NameHistory, Outcome, Owner, Query, QueryResult, Recipient, Rejection, Reply, Revision,
-    WatchRequest,
+    Action, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name, NameHistory,
+    Outcome, Owner, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
 };
+use quorate_table::ActionOptions;
 use tokio::time::{Instant, timeout_at};
 
 use super::audit::AuditedRequest;
@@ -48,26 +48,20 @@ pub struct WriteOptions {
     /// `ap`: whether to reserve a free name at its *arbiter*, a node chosen by hashing the name, so
     /// that two nodes do not grant the name together (protocol A16).
     pub reserves: bool,
-    /// `cp`: whether an owner or member that already has the entry keeps its metadata.
-    pub keeps_metadata: bool,
-    /// `cp`: whether a registration joins the queue of a name that is taken.
-    pub waits: bool,
-    /// `cp`: whether a member joins as hidden.
-    pub hides_members: bool,
 }
 
-/// The conditions of a whole write in `cp`, beside those of its commands.
+/// The parts of a write, beside its actions, that only `cp` has.
 #[derive(Clone, Debug, Default)]
-pub struct Preconditions {
+pub struct WriteRules {
     /// The epoch that orders the write after its client's abandoned attempts (protocol C6).
     pub epoch: Option<LeaseEpoch>,
     /// The guards without which nothing is applied (protocol C22).
     pub guards: Option<Vec<Guard>>,
-    /// The terms on which a lease is created (protocol C24).
-    pub terms: Option<LeaseTerms>,
+    /// The options of the action, or of each action of a batch.
+    pub action: ActionOptions,
 }
 
-impl Preconditions {
+impl WriteRules {
     /// Rejects a guard on a name that the client may not read, which its failure would reveal.
     pub(super) fn check_permissions(&self, caller: &Principal) -> Result<(), Forbidden> {
         self.guards.iter().flatten().try_for_each(|guard| caller.check_read(guard.name().as_str()))
@@ -79,13 +73,13 @@ impl WriteOptions {
     fn on_behalf_of(
         self,
         caller: &Principal,
-        preconditions: Preconditions,
+        rules: WriteRules,
     ) -> Result<CommandOptions, Forbidden> {
-        let Self { deadline, forward, acks, reserves, keeps_metadata, waits, hides_members } = self;
+        let Self { deadline, forward, acks, reserves } = self;
         let by = caller.lease_scope()?;
-        preconditions.check_permissions(caller)?;
+        rules.check_permissions(caller)?;
 
-        let Preconditions { epoch, guards, terms } = preconditions;
+        let WriteRules { epoch, guards, action } = rules;
         Ok(CommandOptions {
             deadline,
             forward,
@@ -95,10 +89,7 @@ impl WriteOptions {
             author: caller.name(),
             epoch,
             guards,
-            keeps_metadata,
-            waits,
-            hides_members,
-            terms,
+            action,
         })
     }
 }
@@ -110,11 +101,11 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut action: Action,
-        preconditions: Preconditions,
+        rules: WriteRules,
         options: WriteOptions,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
-        let options = options.on_behalf_of(caller, preconditions)?;
+        let options = options.on_behalf_of(caller, rules)?;
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
@@ -152,13 +143,13 @@ impl Service {
         caller: &Principal,
         mode: Mode,
         mut actions: Vec<Action>,
-        preconditions: Preconditions,
+        rules: WriteRules,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
         for action in &mut actions {
             authorize(caller, action)?;
         }
-        let options = options.on_behalf_of(caller, preconditions)?;
+        let options = options.on_behalf_of(caller, rules)?;
 
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
@@ -208,7 +199,7 @@ impl Service {
         keep: KeepAlive,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Rejection>>>, Forbidden> {
-        let options = options.on_behalf_of(caller, Preconditions::default())?;
+        let options = options.on_behalf_of(caller, WriteRules::default())?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
 
         let renewing = self.registry(mode).keep_alive(keep, &options);

@@ -70,7 +70,7 @@ fn commands(count: usize) -> Vec<Command> {
         let meta = "{\"k\":[1,2,3]}".parse::<Meta>().unwrap();
         let action =
             Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
-        Command { action, node: 1, at: UnixMillis(7) }
+        Command::new(action, 1, UnixMillis(7))
     };
     (0..count).map(command).collect()
 }
@@ -131,7 +131,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
 fn tables() -> Vec<Vec<u8>> {
     let mut table = Table::default();
     let mut take = |action| {
-        let command = Command { action, node: 1, at: UnixMillis(7) };
+        let command = Command::new(action, 1, UnixMillis(7));
         table.apply_log_command(&LogCommand::from(vec![command]), &mut Events::default());
     };
 

@@ -59,7 +59,7 @@ impl Reference {
 }
 
 fn command(action: Action) -> Command {
-    Command { action, node: 1, at: UnixMillis(1_600_000_000_000) }
+    Command::new(action, 1, UnixMillis(1_600_000_000_000))
 }
 
 /// Applies a command to the table, as if Raft had just committed it.

@@ -56,8 +56,8 @@ use leases::Leases;
 use packed::PackedMap;
 use queues::Queues;
 use quorate_api::{
-    Action, Change, ChangeSet, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name, NodeId, Outcome,
-    Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
+    Action, Change, ChangeSet, CredentialName, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name,
+    NodeId, Outcome, Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -330,14 +330,11 @@ impl Table {
                 }
                 (Some(rejection), _) => Outcome::Rejected(rejection.clone()),
 
-                (None, Action::RevokeLease { lease, by }) if write.defers_release => {
-                    self.revoke_lease(lease, by.as_ref(), Release::Later, command.at, events)
-                }
-                (None, action) => match self.check_lease_rules(write, action) {
-                    Ok(()) if write.keeps_metadata => {
-                        self.apply_by_rules(write, &self.with_kept_meta(command), events)
+                (None, _) => match self.check_lease_rules(command, write.by.as_ref()) {
+                    Ok(()) if command.options.keeps_metadata => {
+                        self.apply_in_turn(&self.with_kept_meta(command), events)
                     }
-                    Ok(()) => self.apply_by_rules(write, command, events),
+                    Ok(()) => self.apply_in_turn(command, events),
                     Err(rejection) => Outcome::Rejected(rejection),
                 },
             };
@@ -346,21 +343,6 @@ impl Table {
             }
             self.serve_queues(change_sets_before, Some(command.at), events);
             results.push(CommandResult { outcome, revision: self.revision });
-        }
-    }
-
-    /// Applies a command with the rules that its write has for that kind of command.
-    fn apply_by_rules(&mut self, write: &Write, command: &Command, events: &mut Events) -> Outcome {
-        match (&command.action, &write.terms) {
-            (Action::Join { group, member, meta, lease }, _) if write.hides_members => {
-                let grant = self.new_grant(command, meta, lease);
-                self.join(group, member, Grant { state: GrantState::Hidden, ..grant }, events)
-            }
-            (Action::CreateLease { .. }, Some(terms)) => {
-                let outcome = self.apply(command, events);
-                self.set_terms(outcome, terms)
-            }
-            _ => self.apply_in_turn(command, write.waits, events),
         }
     }
 
@@ -390,11 +372,15 @@ impl Table {
         current.is_none_or(|entry| token.is_some_and(|token| token != entry.token))
     }
 
-    /// Checks the rules about leases that depend on the write that contains the action.
-    fn check_lease_rules(&self, write: &Write, action: &Action) -> Result<(), Rejection> {
+    /// Checks the rules about leases for a client that is restricted to those of `by`.
+    fn check_lease_rules(
+        &self,
+        Command { action, options, .. }: &Command,
+        by: Option<&CredentialName>,
+    ) -> Result<(), Rejection> {
         // A join without a lease would detach a leased member from its lease, and the member would
         // outlive its holder.
-        if !write.detaches_members
+        if !options.detaches_member
             && let Action::Join { group, member, lease: None, .. } = action
             && let Some(current) = self.member(group, member)
             && current.lease.is_some()
@@ -404,9 +390,9 @@ impl Table {
         }
 
         // A client may bind entries only to the leases of its own credential.
-        if write.by.is_some()
+        if by.is_some()
             && let Some(lease) = action.lease_bound_to()
-            && self.leases.get(lease).is_some_and(|lease| !lease.may_change(write.by.as_ref()))
+            && self.leases.get(lease).is_some_and(|lease| !lease.may_change(by))
         {
             return Err(Rejection::LeaseForeign);
         }
@@ -423,15 +409,25 @@ impl Table {
             }
             Action::Unregister { name, token } => self.unregister(name, *token, events),
             Action::Join { group, member, meta, lease } => {
-                let grant = self.new_grant(command, meta, lease);
+                let mut grant = self.new_grant(command, meta, lease);
+                if command.options.hides_member {
+                    grant.state = GrantState::Hidden;
+                }
                 self.join(group, member, grant, events)
             }
             Action::Leave { group, member, token } => self.leave(group, member, *token, events),
             Action::CreateLease { lease, ttl_ms, credential } => {
-                self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), events)
+                let outcome =
+                    self.create_lease(lease.as_ref(), *ttl_ms, credential.as_ref(), events);
+                match &command.options.terms {
+                    Some(terms) => self.set_terms(outcome, terms),
+                    None => outcome,
+                }
             }
             Action::RevokeLease { lease, by } => {
-                self.revoke_lease(lease, by.as_ref(), Release::Now, command.at, events)
+                let release =
+                    if command.options.defers_release { Release::Later } else { Release::Now };
+                self.revoke_lease(lease, by.as_ref(), release, command.at, events)
             }
         }
     }

@@ -128,18 +128,13 @@ impl Queues {
 
 /// Commands.
 impl Table {
-    /// Applies a command. If it `waits` and finds its name taken, it joins the name's queue. Any
+    /// Applies a command. If it waits and finds its name taken, it joins the name's queue. Any
     /// other registration takes its owner and lease out of the queue.
-    pub(super) fn apply_in_turn(
-        &mut self,
-        command: &Command,
-        waits: bool,
-        events: &mut Events,
-    ) -> Outcome {
+    pub(super) fn apply_in_turn(&mut self, command: &Command, events: &mut Events) -> Outcome {
         let Action::Register { name, owner, meta, lease, condition } = &command.action else {
             return self.apply(command, events);
         };
-        let waits = waits && *condition == Condition::Free;
+        let waits = command.options.waits && *condition == Condition::Free;
 
         if !self.queues.waiters.is_empty() {
             if !waits && let Some(lease) = lease {

@@ -284,7 +284,7 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
         lease: None,
         condition: Condition::Takeover,
     };
-    let step = LogCommand::from(vec![Command { action: register, node: LIAR, at: UnixMillis(0) }]);
+    let step = LogCommand::from(vec![Command::new(register, LIAR, UnixMillis(0))]);
     let lease = || "1".parse::<LeaseId>().unwrap();
     let requests = [
         ForwardRequest::Command { proposal: Proposal::encode(&step).unwrap() },

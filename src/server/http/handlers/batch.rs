@@ -27,7 +27,7 @@ use crate::http::response::{Retry, json, ok_json, problem_response};
 use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::Resource;
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
-use crate::service::Preconditions;
+use crate::service::WriteRules;
 
 pub fn routes() -> Vec<Route> {
     vec![apply_route(), delete_prefix_route()]
@@ -59,7 +59,8 @@ fn apply_route() -> Route {
 }
 
 async fn apply(request: HttpRequest) -> HandlerResult {
-    let (options, _, body) = request.read_command().await?;
+    let (options, mut params, body) = request.read_command().await?;
+    let action = params.action_options()?;
 
     // Parsing a large batch is expensive too, so it queues as bulk work first.
     if body.len() > SMALL_COMMAND_BYTES {
@@ -67,13 +68,12 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
     let (actions, guards) = read_batch(&request, body)?;
     let is_guarded = guards.is_some();
-    let preconditions = Preconditions { epoch: request.read_epoch(&actions)?, guards, terms: None };
+    let rules = WriteRules { epoch: request.read_epoch(&actions)?, guards, action };
     request.check_large_meta(&actions)?;
-    let retry = Retry::for_actions(&actions, &preconditions);
+    let retry = Retry::for_actions(&actions, &rules);
 
     let caller = request.caller();
-    let mut result =
-        request.service().batch(caller, request.mode, actions, preconditions, options).await?;
+    let mut result = request.service().batch(caller, request.mode, actions, rules, options).await?;
 
     // A command that finds its name taken returns the existing entry with its metadata. Without a
     // limit, a short batch could cause a huge response.

@@ -29,7 +29,7 @@ use crate::http::route::{
 };
 use crate::limits::{Permit, Resource};
 use crate::registry::{QueryFailure, QueryOptions};
-use crate::service::Forbidden;
+use crate::service::{Forbidden, WriteRules};
 
 const NODE: Param = Param::query(
     "node",
@@ -145,14 +145,15 @@ fn join_route() -> Route {
 }
 
 async fn join(request: HttpRequest) -> HandlerResult {
-    let (options, _, body) = request.read_command().await?;
+    let (options, mut params, body) = request.read_command().await?;
     let group = request.path_param(&GROUP)?;
     let member = request.path_param(&MEMBER)?;
 
     let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
     let guards = request.read_guards(join.guards.as_deref())?;
-    request.put_entry(join.action(group, member)?, ttl_ms, guards, options).await
+    let rules = WriteRules { epoch: None, guards, action: params.action_options()? };
+    request.put_entry(join.action(group, member)?, ttl_ms, rules, options).await
 }
 
 fn leave_route() -> Route {

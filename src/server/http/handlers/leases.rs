@@ -23,6 +23,7 @@ use quorate_api::{
     KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeaseTerms, LeasesBody, Mode, Outcome,
     Query, Rejection, Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease,
 };
+use quorate_table::ActionOptions;
 
 use crate::http::params::{
     AFTER, FORWARD, HIDDEN, Kind, LARGE_META, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT,
@@ -34,7 +35,7 @@ use crate::http::response::{Retry, json, ok_json};
 use crate::http::route::{HandlerResult, LEASE_REJECTIONS, REGISTRY_FAILURES, Route};
 use crate::limits::{WindowKind, WorkClass};
 use crate::registry::KeepAlive;
-use crate::service::{Preconditions, WriteOptions};
+use crate::service::{WriteOptions, WriteRules};
 
 const LEASE: Param = Param::path(
     "id",
@@ -119,14 +120,14 @@ async fn create(request: HttpRequest) -> HandlerResult {
     let action = Action::CreateLease { lease, ttl_ms, credential: None };
     let actions = slice::from_ref(&action);
     let terms = read_terms(request.mode, linger_ms, heir)?;
-    let preconditions = Preconditions { epoch: request.read_epoch(actions)?, guards: None, terms };
+    let rules = WriteRules {
+        epoch: request.read_epoch(actions)?,
+        guards: None,
+        action: ActionOptions { terms, ..ActionOptions::default() },
+    };
 
-    let retry = Retry::for_actions(actions, &preconditions);
-    match request
-        .service()
-        .execute(request.caller(), request.mode, action, preconditions, options)
-        .await?
-    {
+    let retry = Retry::for_actions(actions, &rules);
+    match request.service().execute(request.caller(), request.mode, action, rules, options).await? {
         // The lease already exists. The response has to state its remaining time, which only a
         // keep-alive reports.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {

@@ -32,6 +32,7 @@ use crate::http::request::{HttpRequest, parse_json};
 use crate::http::request_error::RequestError;
 use crate::http::response::ok_json;
 use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
+use crate::service::WriteRules;
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
@@ -136,14 +137,17 @@ async fn register(request: HttpRequest) -> HandlerResult {
     let ttl_ms = registration.ttl_ms;
     let guards = request.read_guards(registration.guards.as_deref())?;
     let action = registration.action(request.mode, name, condition)?;
+    let rules = WriteRules { epoch: None, guards, action: params.action_options()? };
     match request.read_wait()? {
-        Some(_) if guards.is_some() => Err(RequestError::malformed(
+        Some(_) if rules.guards.is_some() => Err(RequestError::malformed(
             "guards are checked once, and a waiter gets its name later: leave out either guards or \
              Quorate-Wait",
         )),
         // Boxed, so that the future of an ordinary write does not grow.
-        Some(wait) => Box::pin(request.register_in_turn(action, ttl_ms, wait, options)).await,
-        None => request.put_entry(action, ttl_ms, guards, options).await,
+        Some(wait) => {
+            Box::pin(request.register_in_turn(action, ttl_ms, wait, rules, options)).await
+        }
+        None => request.put_entry(action, ttl_ms, rules, options).await,
     }
 }
 

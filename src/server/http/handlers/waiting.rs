@@ -21,7 +21,7 @@ use crate::http::route::HandlerResult;
 use crate::http::streams::StreamKind;
 use crate::limits::Resource;
 use crate::registry::{QueryOptions, QueuedName};
-use crate::service::{Preconditions, WriteOptions};
+use crate::service::{WriteOptions, WriteRules};
 
 pub const WAIT: Param = Param::header(
     header::WAIT,
@@ -53,6 +53,7 @@ impl HttpRequest {
         action: Action,
         ttl_ms: Option<u64>,
         wait: Duration,
+        mut rules: WriteRules,
         options: WriteOptions,
     ) -> HandlerResult {
         let waiter = match (&action, ttl_ms) {
@@ -72,10 +73,10 @@ impl HttpRequest {
                 ));
             }
         };
-        let epoch = self.read_epoch(slice::from_ref(&action))?;
-        let preconditions = Preconditions { epoch, ..Preconditions::default() };
+        rules.epoch = self.read_epoch(slice::from_ref(&action))?;
+        rules.action.waits = true;
         self.check_large_meta(slice::from_ref(&action))?;
-        let retry = Retry::for_actions(slice::from_ref(&action), &preconditions);
+        let retry = Retry::for_actions(slice::from_ref(&action), &rules);
 
         // The limit of streams applies before the write, so that its rejection is `not_applied`. It
         // does not stand in the way of a client that need not wait.
@@ -84,11 +85,8 @@ impl HttpRequest {
             permit => permit.ok(),
         };
 
-        let options = WriteOptions { waits: true, ..options };
-        let mut result = self
-            .service()
-            .execute(self.caller(), self.mode, action, preconditions, options)
-            .await?;
+        let mut result =
+            self.service().execute(self.caller(), self.mode, action, rules, options).await?;
 
         if let Ok(Reply { value: Outcome::Rejected(Rejection::Queued { .. }), revision, .. }) =
             &result

@@ -157,15 +157,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
     let service = Service::new(backends(cp.clone(), cp.clone()));
 
     let deadline = Instant::now() + Duration::from_secs(5);
-    let write = WriteOptions {
-        hides_members: false,
-        deadline,
-        forward: true,
-        acks: 1,
-        reserves: true,
-        keeps_metadata: false,
-        waits: false,
-    };
+    let write = WriteOptions { deadline, forward: true, acks: 1, reserves: true };
     let read = QueryOptions::new(deadline, Consistency::Linearizable);
 
     let name = || "a".parse().unwrap();

@@ -184,7 +184,7 @@ impl CommandAdmission {
                 let write = log_command.writes().first();
                 let by = write.and_then(|write| write.by.as_ref());
                 let growth = match actions.clone().find_map(Action::lease_bound_to) {
-                    Some(lease) if write.is_some_and(|write| write.waits) => {
+                    Some(lease) if log_command.commands().any(|it| it.options.waits) => {
                         Growth::of(actions, by, &WaiterSizes(table, lease))
                     }
                     _ => Growth::of(actions, by, table),

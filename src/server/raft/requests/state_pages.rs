@@ -253,9 +253,8 @@ mod tests {
     fn table() -> Table {
         let mut table = Table::default();
         let meta = Meta::empty;
-        let mut apply = |action| {
-            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default())
-        };
+        let mut apply =
+            |action| table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
         for at in 0..250 {
             let name = format!("n{at:03}").parse().unwrap();
             let owner = "o".parse().unwrap();
@@ -309,7 +308,7 @@ mod tests {
             let name = format!("n{at:02}").parse().unwrap();
             let owner = "o".parse().unwrap();
             let action = Action::register(name, owner, meta.clone(), None);
-            table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+            table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
         }
         let mut pages = StatePages::new(table, &Filter::default());
         let pages = std::iter::from_fn(|| pages.next_page()).collect::<Vec<_>>();

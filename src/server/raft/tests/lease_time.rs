@@ -121,7 +121,7 @@ impl TestCluster {
     fn create(&mut self) {
         let ttl_ms = if self.bugs.hasty { TTL_MS / 2 } else { TTL_MS };
         let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
-        self.apply(&LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]));
+        self.apply(&LogCommand::from(vec![Command::new(action, 1, UnixMillis(0))]));
     }
 
     /// Passes one tick: commits the last proposal, and proposes the expiry of leases that are due.
@@ -411,7 +411,7 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
         table.apply_log_command(
-            &LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]),
+            &LogCommand::from(vec![Command::new(action, 1, UnixMillis(0))]),
             &mut Events::default(),
         );
     }

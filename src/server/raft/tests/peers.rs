@@ -293,7 +293,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     // The first bytes are those of a client's command.
     let malformed = Proposal::from_bytes(vec![5, 4, 0, 1, 9, 9].into());
     // No member could apply a command of a later cluster version (protocol V2).
-    let command = Command { action: register("next", "a"), node: hostile, at: UnixMillis(0) };
+    let command = Command::new(register("next", "a"), hostile, UnixMillis(0));
     let valid = Proposal::encode(&LogCommand::from(vec![command])).unwrap();
     let mut too_new = valid.bytes().to_vec();
     too_new[1] += 1;

@@ -26,7 +26,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     for (lease, ttl_ms) in [("a", 60_000), ("b", 20_000), ("c", 50_000)] {
         let action =
             Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None };
-        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
     }
 
     let dir = temporary();
@@ -86,7 +86,7 @@ fn an_inconsistent_backup_is_rejected() {
         Action::CreateLease { lease: Some("m".parse().unwrap()), ttl_ms: 60_000, credential: None },
         Action::RevokeLease { lease: "m".parse().unwrap(), by: None },
     ] {
-        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
     }
 
     // Without a change, the backup is valid.

@@ -39,9 +39,7 @@ fn content(names: usize) -> SnapshotContent {
         let owner = "owner".parse().unwrap();
         let action =
             Action::Register { name, owner, meta, lease: None, condition: Condition::Free };
-        content
-            .table
-            .apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        content.table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
     }
     content
 }
@@ -289,8 +287,7 @@ fn registration(name: &str) -> Proposal {
         lease: None,
         condition: Condition::Free,
     };
-    Proposal::encode(&LogCommand::from(vec![Command { action, node: 1, at: UnixMillis(0) }]))
-        .unwrap()
+    Proposal::encode(&LogCommand::from(vec![Command::new(action, 1, UnixMillis(0))])).unwrap()
 }
 
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.

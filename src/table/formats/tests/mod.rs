@@ -9,7 +9,7 @@ use quorate_api::{
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
 
-use crate::command::{Author, Command, LogCommand, Write};
+use crate::command::{ActionOptions, Author, Command, LogCommand, Write};
 use crate::credentials::{CredentialEdit, IssuedToken, Rights, TokenHash};
 use crate::formats::{v3, v4};
 use crate::proposal::Proposal;
@@ -25,7 +25,7 @@ fn snapshot_content() -> SnapshotContent {
 }
 
 fn command(action: Action) -> Command {
-    Command { action, node: 3, at: UnixMillis(1_700_000_000_000) }
+    Command::new(action, 3, UnixMillis(1_700_000_000_000))
 }
 
 fn register(name: &str, owner: &str, lease: Option<&str>) -> Action {
@@ -52,8 +52,8 @@ fn create_lease(lease: &str) -> Action {
 /// Returns the revocation of a large lease.
 fn revoke_later(lease: &str, by: Option<&str>) -> LogCommand {
     let action = Action::RevokeLease { lease: text(lease), by: by.map(text) };
-    let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
-    Write { commands, defers_release: true, ..Write::default() }.into()
+    let options = ActionOptions { defers_release: true, ..ActionOptions::default() };
+    vec![Command { action, options, node: 0, at: UnixMillis(0) }].into()
 }
 
 /// Returns a write under the lease w1 that has an epoch.
@@ -62,12 +62,17 @@ fn with_epoch(action: Action) -> Write {
     Write::new(vec![command(action)], Some(&text("team")), Some(epoch))
 }
 
+fn waiting(mut write: Write) -> Write {
+    write.commands[0].options.waits = true;
+    write
+}
+
 /// Returns the writes that give [`table`] a queue and a history.
 fn waiter_and_past_holder() -> [Write; 2] {
     let author = Some(Author { credential: Some(text("team")) });
     let delete = Action::Unregister { name: text("billing"), token: None };
     [
-        Write { waits: true, ..with_epoch(register("plain", "f", Some("w1"))) },
+        waiting(with_epoch(register("plain", "f", Some("w1")))),
         Write { author, ..with_epoch(delete) },
     ]
 }
@@ -185,9 +190,11 @@ fn steps_of_version_4_have_their_golden_bytes() {
     steps.extend(actions.map(|(label, action)| (label, vec![command(action)].into())));
     let first = Write::new(vec![command(join("m", None))], None, None);
     steps.push(("a first write", Write { first_revision: Some(1 << 50), ..first.clone() }.into()));
-    steps.push(("a write that keeps metadata", Write { keeps_metadata: true, ..first }.into()));
+    let mut keeping = first;
+    keeping.commands[0].options.keeps_metadata = true;
+    steps.push(("a write that keeps metadata", keeping.into()));
     let waiter = Write::new(vec![command(register("billing", "a", Some("l")))], None, None);
-    steps.push(("a write that waits", Write { waits: true, ..waiter.clone() }.into()));
+    steps.push(("a write that waits", waiting(waiter.clone()).into()));
     let guards = Some(vec![
         Guard::Token(text("a"), Token::Cp(5)),
         Guard::Revision(text("b"), Revision::Cp(300)),
@@ -218,10 +225,11 @@ fn a_record_of_version_4_may_have_further_fields() {
 #[test]
 fn steps_of_version_3_are_read_from_their_golden_bytes() {
     let golden = Golden::new("cp/step", "cluster version", v3::log::FORMAT);
-    let write = |by: Option<&str>, len, detaches_members| {
+    let write = |by: Option<&str>, len, detaches_member| {
+        let options = ActionOptions { detaches_member, ..ActionOptions::default() };
         let commands = [join("m", None), register("billing", "a", None)].map(command);
-        let commands = commands[..len].to_vec();
-        Write { commands, by: by.map(text), detaches_members, ..Write::default() }.into()
+        let commands = commands[..len].iter().map(|it| it.clone().with(options.clone())).collect();
+        Write { commands, by: by.map(text), ..Write::default() }.into()
     };
     for (label, step) in [
         ("LogCommand::Command", write(None, 1, true)),

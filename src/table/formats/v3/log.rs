@@ -6,7 +6,7 @@ use quorate_api::{
 };
 use serde::Deserialize;
 
-use crate::command::{Command, LogCommand, Write};
+use crate::command::{ActionOptions, Command, LogCommand, Write};
 use crate::formats::Damage;
 
 /// The first byte of a log command.
@@ -93,7 +93,7 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
         return Err(Damage("it has trailing bytes".to_owned()));
     };
 
-    let detaches_members = !matches!(frozen, LogCommandV3::StrictBatch(..));
+    let detaches_member = !matches!(frozen, LogCommandV3::StrictBatch(..));
     let (by, commands) = match frozen {
         LogCommandV3::Command(command) => (None, vec![command]),
         LogCommandV3::Batch(commands) => (None, commands),
@@ -103,8 +103,8 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
         LogCommandV3::Revoke { lease, by } => {
             // The origin of a revocation is not stored, and has no effect.
             let action = Action::RevokeLease { lease, by };
-            let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
-            return Ok(Write { commands, defers_release: true, ..Write::default() }.into());
+            let options = ActionOptions { defers_release: true, ..ActionOptions::default() };
+            return Ok(vec![Command { action, options, node: 0, at: UnixMillis(0) }].into());
         }
         LogCommandV3::Expire { leases } => return Ok(LogCommand::Expire { leases, at: None }),
         LogCommandV3::Release { lease, entries_max } => {
@@ -113,7 +113,10 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
         LogCommandV3::Unused => return Err(Damage("it has an unknown variant".to_owned())),
     };
 
-    let commands =
-        commands.into_iter().map(|CommandV3(action, node, at)| Command { action, node, at });
-    Ok(Write { commands: commands.collect(), by, detaches_members, ..Write::default() }.into())
+    let command = |CommandV3(action, node, at)| {
+        let options = ActionOptions { detaches_member, ..ActionOptions::default() };
+        Command { action, options, node, at }
+    };
+    Ok(Write { commands: commands.into_iter().map(command).collect(), by, ..Write::default() }
+        .into())
 }

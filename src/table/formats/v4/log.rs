@@ -17,7 +17,7 @@ use super::credentials::EditRecord;
 use super::{
     TermsRecord, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
 };
-use crate::command::{Author, Command, LogCommand, VERSION_MAX, Write};
+use crate::command::{ActionOptions, Author, Command, LogCommand, VERSION_MAX, Write};
 use crate::formats::Damage;
 
 /// The first byte of a log command.
@@ -230,13 +230,13 @@ pub(super) enum ConditionRecord {
     Absent {},
 }
 
-/// Appends a log command.
-pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
+/// Appends a log command. Returns `None` if the format cannot express the options of a write.
+pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) -> Option<()> {
     Header::describe(log_command).append(bytes);
     match log_command {
         LogCommand::Writes(writes) => {
             for write in writes {
-                append(&write_record(write), bytes);
+                append(&write_record(write)?, bytes);
             }
         }
         LogCommand::Expire { leases, at } => {
@@ -249,26 +249,25 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) {
             append(&LogRecord::Credentials(edits.iter().cloned().map(Into::into).collect()), bytes);
         }
     }
+    Some(())
 }
 
-fn write_record(write: &Write) -> LogRecord<'_> {
-    let Write {
-        commands,
-        guards,
-        author,
-        by,
-        epoch,
-        first_revision,
+fn write_record(write: &Write) -> Option<LogRecord<'_>> {
+    let Write { commands, guards, author, by, epoch, first_revision } = write;
+    let options = &commands.first()?.options;
+    let ActionOptions {
         keeps_metadata,
         waits,
-        hides_members,
+        hides_member,
         terms,
         defers_release,
-        detaches_members,
-    } = write;
-    debug_assert!(!detaches_members, "only entries of version 3 detach members");
+        detaches_member,
+    } = options;
+    if *detaches_member || commands.iter().any(|command| command.options != *options) {
+        return None;
+    }
 
-    LogRecord::Write {
+    Some(LogRecord::Write {
         commands: commands.iter().map(CommandRecord::from).collect(),
         by: by.as_ref().map(|by| by.as_str()),
         epoch: epoch.as_ref().map(|LeaseEpoch { lease, incarnation, epoch }| EpochRecord {
@@ -280,11 +279,11 @@ fn write_record(write: &Write) -> LogRecord<'_> {
         first_revision: *first_revision,
         keeps_metadata: keeps_metadata.then_some(true),
         waits: waits.then_some(true),
-        hides_members: hides_members.then_some(true),
+        hides_members: hides_member.then_some(true),
         terms: terms.as_ref().map(Into::into),
         author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
         guards: guards.as_ref().map(|it| Guards(it.iter().map(GuardRecord::from).collect())),
-    }
+    })
 }
 
 /// Decodes a log command that begins with [`FORMAT`].
@@ -322,22 +321,26 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 author,
                 hides_members,
                 terms,
-            } => writes.push(Write {
-                author: author.map(author_of).transpose()?,
-                guards: guards
-                    .map(|it| it.0.into_iter().map(Guard::try_from).collect())
-                    .transpose()?,
-                commands: commands.into_iter().map(Command::try_from).collect::<Result<_, _>>()?,
-                by: optional_text(by)?,
-                epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
-                first_revision,
-                keeps_metadata: keeps_metadata.unwrap_or(false),
-                waits: waits.unwrap_or(false),
-                hides_members: hides_members.unwrap_or(false),
-                terms: terms.map(TryInto::try_into).transpose()?,
-                defers_release: defers_release.unwrap_or(false),
-                detaches_members: false,
-            }),
+            } => {
+                let options = ActionOptions {
+                    keeps_metadata: keeps_metadata.unwrap_or(false),
+                    waits: waits.unwrap_or(false),
+                    hides_member: hides_members.unwrap_or(false),
+                    terms: terms.map(TryInto::try_into).transpose()?,
+                    defers_release: defers_release.unwrap_or(false),
+                    detaches_member: false,
+                };
+                let commands = commands.into_iter().map(|it| command_of(it, options.clone()));
+                let guards = guards.map(|it| it.0.into_iter().map(Guard::try_from).collect());
+                writes.push(Write {
+                    commands: commands.collect::<Result<_, _>>()?,
+                    guards: guards.transpose()?,
+                    by: optional_text(by)?,
+                    author: author.map(author_of).transpose()?,
+                    epoch: epoch.map(LeaseEpoch::try_from).transpose()?,
+                    first_revision,
+                });
+            }
             LogRecord::Expire { leases, at } if is_only_record => {
                 return Ok(LogCommand::Expire { leases, at: at.map(UnixMillis) });
             }
@@ -410,7 +413,7 @@ impl TryFrom<GuardRecord<'_>> for Guard {
 }
 
 impl<'a> From<&'a Command> for CommandRecord<'a> {
-    fn from(Command { action, node, at }: &'a Command) -> Self {
+    fn from(Command { action, options: _, node, at }: &'a Command) -> Self {
         let action = match action {
             Action::Register { name, owner, meta, lease, condition } => ActionRecord::Register {
                 name: name.as_str(),
@@ -447,43 +450,40 @@ impl<'a> From<&'a Command> for CommandRecord<'a> {
     }
 }
 
-impl TryFrom<CommandRecord<'_>> for Command {
-    type Error = Damage;
-
-    fn try_from(CommandRecord { action, node, at }: CommandRecord) -> Result<Self, Damage> {
-        let action = match action {
-            ActionRecord::Register { name, owner, condition, lease, meta } => Action::Register {
-                name: text(name)?,
-                owner: text(owner)?,
-                meta: meta_of(meta)?,
-                lease: optional_text(lease)?,
-                condition: condition.into(),
-            },
-            ActionRecord::Unregister { name, token } => {
-                Action::Unregister { name: text(name)?, token: token.map(Token::Cp) }
-            }
-            ActionRecord::Join { group, member, lease, meta } => Action::Join {
-                group: text(group)?,
-                member: text(member)?,
-                meta: meta_of(meta)?,
-                lease: optional_text(lease)?,
-            },
-            ActionRecord::Leave { group, member, token } => Action::Leave {
-                group: text(group)?,
-                member: text(member)?,
-                token: token.map(Token::Cp),
-            },
-            ActionRecord::CreateLease { ttl_ms, lease, credential } => Action::CreateLease {
-                lease: optional_text(lease)?,
-                ttl_ms,
-                credential: optional_text(credential)?,
-            },
-            ActionRecord::RevokeLease { lease, by } => {
-                Action::RevokeLease { lease: text(lease)?, by: optional_text(by)? }
-            }
-        };
-        Ok(Self { action, node, at: UnixMillis(at) })
-    }
+fn command_of(record: CommandRecord, options: ActionOptions) -> Result<Command, Damage> {
+    let CommandRecord { action, node, at } = record;
+    let action = match action {
+        ActionRecord::Register { name, owner, condition, lease, meta } => Action::Register {
+            name: text(name)?,
+            owner: text(owner)?,
+            meta: meta_of(meta)?,
+            lease: optional_text(lease)?,
+            condition: condition.into(),
+        },
+        ActionRecord::Unregister { name, token } => {
+            Action::Unregister { name: text(name)?, token: token.map(Token::Cp) }
+        }
+        ActionRecord::Join { group, member, lease, meta } => Action::Join {
+            group: text(group)?,
+            member: text(member)?,
+            meta: meta_of(meta)?,
+            lease: optional_text(lease)?,
+        },
+        ActionRecord::Leave { group, member, token } => Action::Leave {
+            group: text(group)?,
+            member: text(member)?,
+            token: token.map(Token::Cp),
+        },
+        ActionRecord::CreateLease { ttl_ms, lease, credential } => Action::CreateLease {
+            lease: optional_text(lease)?,
+            ttl_ms,
+            credential: optional_text(credential)?,
+        },
+        ActionRecord::RevokeLease { lease, by } => {
+            Action::RevokeLease { lease: text(lease)?, by: optional_text(by)? }
+        }
+    };
+    Ok(Command { action, options, node, at: UnixMillis(at) })
 }
 
 impl From<&Condition> for ConditionRecord {

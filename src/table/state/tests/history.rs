@@ -11,7 +11,7 @@ use crate::state::{Events, Table};
 /// Returns a write with the credential `by`, and with the epoch of the lease `fenced`.
 fn write(action: Action, by: &str, fenced: Option<&str>) -> LogCommand {
     Write {
-        commands: vec![Command { action, node: 1, at: UnixMillis(7) }],
+        commands: vec![Command::new(action, 1, UnixMillis(7))],
         author: Some(Author { credential: Some(text(by)) }),
         epoch: fenced.map(|it| LeaseEpoch { lease: text(it), incarnation: u64::MAX, epoch: 0 }),
         ..Write::default()
@@ -92,7 +92,7 @@ fn c23_the_holder_is_known_by_its_epoch_or_else_by_its_credential() {
 #[test]
 fn c23_a_log_entry_of_version_3_leaves_no_record() {
     let mut table = Table::default();
-    let unrecorded = vec![Command { action: revoke(), node: 1, at: UnixMillis(7) }].into();
+    let unrecorded = vec![Command::new(revoke(), 1, UnixMillis(7))].into();
     for end in [LogCommand::Expire { leases: vec![1], at: None }, unrecorded] {
         apply(&mut table, create("l"));
         apply(&mut table, write(register("job", "alice", "l"), "team", None));

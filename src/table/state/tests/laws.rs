@@ -11,7 +11,7 @@ use quorate_api::{
 };
 use test_kit::text;
 
-use crate::command::{Command, LogCommand, Write};
+use crate::command::{ActionOptions, Command, LogCommand, Write};
 use crate::proposal::Proposal;
 use crate::snapshot;
 use crate::state::lease_commands::RELEASES_PER_EVENT_MAX;
@@ -71,26 +71,23 @@ fn action() -> impl Strategy<Value = Action> {
 fn log_command() -> impl Strategy<Value = LogCommand> {
     let number = || vec(1..40_u64, 1..3);
     let command = || {
-        (action(), 1..4_u64, 0..1_000_u64).prop_map(|(action, node, at)| Command {
-            action,
-            node,
-            at: UnixMillis(at),
-        })
+        (action(), 1..4_u64, 0..1_000_u64)
+            .prop_map(|(action, node, at)| Command::new(action, node, UnixMillis(at)))
     };
 
     prop_oneof![
-        8 => command().prop_map(|command| vec![command].into()),
-        1 => vec(command(), 0..4).prop_map(LogCommand::from),
-        1 => number().prop_map(|leases| LogCommand::Expire { leases, at: None }),
-        1 => prop_oneof![Just("l"), Just("m")]
-            .prop_map(|lease| {
-                let action = Action::RevokeLease { lease: lease.parse().unwrap(), by: None };
-                let commands = vec![Command { action, node: 0, at: UnixMillis(0) }];
-                Write { commands, defers_release: true, ..Write::default() }.into()
-            }),
-        2 => (1..40_u64, 0..3_u64)
-            .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max, at: None }),
-    ]
+            8 => command().prop_map(|command| vec![command].into()),
+            1 => vec(command(), 1..4).prop_map(LogCommand::from),
+            1 => number().prop_map(|leases| LogCommand::Expire { leases, at: None }),
+            1 => prop_oneof![Just("l"), Just("m")]
+                .prop_map(|lease| {
+                    let action = Action::RevokeLease { lease: lease.parse().unwrap(), by: None };
+                    let options = ActionOptions { defers_release: true, ..ActionOptions::default() };
+    vec![Command { action, options, node: 0, at: UnixMillis(0) }].into()
+                }),
+            2 => (1..40_u64, 0..3_u64)
+                .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max, at: None }),
+        ]
 }
 
 /// Generates a log command of a cluster with queues, in which waiters are common.
@@ -103,14 +100,14 @@ fn log_command_with_waits() -> impl Strategy<Value = LogCommand> {
 
 fn wait(name: &str, owner: &str, lease: &str) -> LogCommand {
     let action = Action::register(text(name), text(owner), Meta::empty(), Some(text(lease)));
-    let commands = vec![Command { action, node: 1, at: UnixMillis(0) }];
-    Write { commands, waits: true, ..Write::default() }.into()
+    let options = ActionOptions { waits: true, ..ActionOptions::default() };
+    vec![Command { action, options, node: 1, at: UnixMillis(0) }].into()
 }
 
 /// Generates a history of commands from three nodes.
 fn commands() -> impl Strategy<Value = Vec<Command>> {
     let command = (action(), 1..4_u64, 0..1_000_u64);
-    vec(command.prop_map(|(action, node, at)| Command { action, node, at: UnixMillis(at) }), 0..60)
+    vec(command.prop_map(|(action, node, at)| Command::new(action, node, UnixMillis(at))), 0..60)
 }
 
 /// Returns whether a command with this outcome must have changed the table `before`.
@@ -206,7 +203,7 @@ proptest! {
             table.apply(command, &mut Events::default());
         }
 
-        let last = Command { action: last, node: 1, at: UnixMillis(7) };
+        let last = Command::new(last, 1, UnixMillis(7));
         let first = table.apply(&last, &mut Events::default());
         let between = table.clone();
 
@@ -269,7 +266,7 @@ proptest! {
         for step in &earlier {
             table.apply_log_command(step, &mut Events::default());
         }
-        let command = |action| Command { action, node: 1, at: UnixMillis(0) };
+        let command = |action| Command::new(action, 1, UnixMillis(0));
         let write = Write::new(actions.into_iter().map(command).collect(), None, None);
         let applied = |write: Write| {
             let mut table = table.clone();
@@ -453,7 +450,7 @@ fn entries(table: &Table) -> Vec<quorate_api::Entry> {
 /// Applies one action, and returns its outcome and its events.
 fn apply(table: &mut Table, action: Action) -> (Outcome, Events) {
     let mut events = Events::default();
-    let outcome = table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut events);
+    let outcome = table.apply(&Command::new(action, 1, UnixMillis(0)), &mut events);
     (outcome, events)
 }
 

@@ -63,7 +63,7 @@ fn one_page_reads_only_a_part_of_a_large_group() {
         let member = format!("m{at:05}").parse().unwrap();
         let action = Action::Join { group, member, meta: Meta::empty(), lease: None };
         let node = if at % 10_000 == 1 { 2 } else { 1 };
-        table.apply(&Command { action, node, at: UnixMillis(0) }, &mut Events::default());
+        table.apply(&Command::new(action, node, UnixMillis(0)), &mut Events::default());
     }
 
     let mut pages = Vec::new();
@@ -110,7 +110,7 @@ fn t2_a_table_is_rejected_if_an_entry_without_a_lease_repeats_a_fencing_token() 
         lease,
     };
     let apply = |table: &mut Table, action| {
-        table.apply(&Command { action, node: 1, at: UnixMillis(0) }, &mut Events::default());
+        table.apply(&Command::new(action, 1, UnixMillis(0)), &mut Events::default());
     };
 
     for first_lease in [Some(lease.clone()), None] {

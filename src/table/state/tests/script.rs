@@ -10,7 +10,7 @@ use quorate_api::{
     UnixMillis,
 };
 
-use crate::command::{Command, LogCommand, Write};
+use crate::command::{ActionOptions, Command, LogCommand};
 use crate::state::{Events, Table};
 
 /// A line of a script. Most are the action or query of the same name.
@@ -191,7 +191,7 @@ impl Script {
                 let lease = Some(lease.parse()?);
                 let action =
                     Action::register(name.parse()?, owner.parse()?, parse_meta(meta)?, lease);
-                self.write(action, Write { waits: true, ..Write::default() })
+                self.write(action, ActionOptions { waits: true, ..ActionOptions::default() })
             }
             ScriptCommand::Unregister { name, token } => {
                 self.apply(Action::Unregister { name: name.parse()?, token: token.map(Token::Cp) })
@@ -256,16 +256,15 @@ impl Script {
     }
 
     fn apply(&mut self, action: Action) -> String {
-        self.write(action, Write { detaches_members: true, ..Write::default() })
+        self.write(action, ActionOptions { detaches_member: true, ..ActionOptions::default() })
     }
 
     /// Applies an action, and describes its outcome. A new revision follows in brackets.
-    fn write(&mut self, action: Action, rules: Write) -> String {
+    fn write(&mut self, action: Action, options: ActionOptions) -> String {
         let before = self.table.revision();
-        let commands = vec![Command { action, node: self.node, at: UnixMillis(0) }];
-        let write = Write { commands, ..rules };
+        let commands = vec![Command { action, options, node: self.node, at: UnixMillis(0) }];
         let outcome =
-            self.table.apply_log_command(&write.into(), &mut self.events).remove(0).outcome;
+            self.table.apply_log_command(&commands.into(), &mut self.events).remove(0).outcome;
         let after = self.table.revision();
 
         let new_revision = if before == after { String::new() } else { format!(" [{after}]") };

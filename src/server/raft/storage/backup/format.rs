@@ -328,7 +328,7 @@ mod tests {
             let owner = "owner".parse().unwrap();
             let action = Action::register(name, owner, Meta::empty(), None);
             table.apply(
-                &Command { action, node: 1, at: UnixMillis(1_600_000_000_000) },
+                &Command::new(action, 1, UnixMillis(1_600_000_000_000)),
                 &mut Events::default(),
             );
         }

@@ -330,7 +330,7 @@ fn every_field_survives_the_conversion_to_the_tables_types() {
     let writes = Flags::each(&["defers", "keeps", "waits", "hides"], write);
     for (label, record) in log_records(VERSION_MAX).into_iter().chain(writes) {
         let mut written = Vec::new();
-        log::encode(&log::decode_records(&encode(&record)).unwrap(), &mut written);
+        log::encode(&log::decode_records(&encode(&record)).unwrap(), &mut written).unwrap();
         assert!(written.ends_with(&encode(&record)), "{label}");
     }
 

@@ -198,7 +198,7 @@ impl Model {
         let revision_before = self.revision();
         let outcome = match fenced {
             Some(rejection) => self.shut_out(&command.action, rejection),
-            None => self.execute(command, write.by.as_ref(), write.waits),
+            None => self.execute(command, write.by.as_ref(), command.options.waits),
         };
         self.serve_waiters(revision_before, Some(command.at));
         outcome

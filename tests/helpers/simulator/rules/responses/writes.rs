@@ -22,7 +22,7 @@ struct Fingerprint(NodeId, u32, usize);
 
 impl Fingerprint {
     fn of(member: NodeId, action: &Action) -> Self {
-        let command = Command { action: action.clone(), node: member, at: UnixMillis(0) };
+        let command = Command::new(action.clone(), member, UnixMillis(0));
         let proposal = Proposal::encode(&vec![command].into()).unwrap();
         Self(member, crc32c::crc32c(proposal.bytes()), proposal.bytes().len())
     }
