@@ -8,69 +8,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
-use quorate_api::{CredentialName, Name, Permissions, UnixMillis};
+use quorate_api::{CredentialName, Permissions, UnixMillis};
 use ring::digest::{SHA256, digest};
 
 /// The bytes of a hash that make up the id of its access token.
 pub const TOKEN_ID_LEN: usize = 6;
 
-/// The permissions of a credential. A prefix covers the names and the groups that begin with it;
-/// the empty one covers all.
+/// A credential, without its access tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub name: CredentialName,
-    /// Prefixes that may be read.
-    pub read: Vec<String>,
-    /// Prefixes that may be written, and therefore also read.
-    pub write: Vec<String>,
-    /// Exact keys that may be read. Each covers only the name and the group that equal it, and
-    /// never an operation on a prefix.
-    pub read_exact: Vec<Name>,
-    /// Exact keys that may be written, and therefore also read.
-    pub write_exact: Vec<Name>,
-    /// Prefixes under which groups may be read, but neither names nor messages.
-    pub read_groups: Vec<String>,
-    /// May read all names, groups and leases, and the usage.
-    pub inspect: bool,
-    /// May take a backup.
-    pub backup: bool,
-    /// May read and write everything, revoke any lease, change the cluster, and inject faults.
-    pub admin: bool,
+    pub permissions: Permissions,
 }
 
 impl Rights {
     pub fn new(name: CredentialName, permissions: Permissions) -> Self {
-        let Permissions {
-            read,
-            write,
-            read_exact,
-            write_exact,
-            read_groups,
-            inspect,
-            backup,
-            admin,
-        } = permissions;
-        Self { name, read, write, read_exact, write_exact, read_groups, inspect, backup, admin }
+        Self { name, permissions }
     }
 
     /// Returns a credential without any permission.
     pub fn none(name: CredentialName) -> Self {
         Self::new(name, Permissions::default())
-    }
-
-    pub fn permissions(&self) -> Permissions {
-        let Self {
-            name: _,
-            read,
-            write,
-            read_exact,
-            write_exact,
-            read_groups,
-            inspect,
-            backup,
-            admin,
-        } = self.clone();
-        Permissions { read, write, read_exact, write_exact, read_groups, inspect, backup, admin }
     }
 }
 

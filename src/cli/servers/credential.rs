@@ -263,13 +263,13 @@ async fn create(
 async fn import(client: &Client, file: CredentialsFile, format: Format) -> Result<Exit, Error> {
     // The cluster's first change must have an admin.
     let mut tokens = Vec::from_iter(file.tokens);
-    tokens.sort_by_key(|(_, rights)| !rights.admin);
+    tokens.sort_by_key(|(_, rights)| !rights.permissions.admin);
 
     let mut total = CredentialChangeBody::default();
     for chunk in tokens.chunks(IMPORT_CHUNK_LEN) {
         let tokens = Vec::from_iter(chunk.iter().map(|(hash, rights)| NewTokenBody {
             name: rights.name.clone(),
-            permissions: Some(rights.permissions()),
+            permissions: Some(rights.permissions.clone()),
             sha256: Some(hash.to_hex()),
             ttl_ms: None,
         }));
@@ -378,7 +378,7 @@ fn describe(permissions: &Permissions) -> String {
 
 /// Prints a new access token, and its line for a file.
 fn print_line(rights: &Rights, json: bool) -> Exit {
-    if rights.permissions() == Permissions::default() {
+    if rights.permissions == Permissions::default() {
         eprintln!(
             "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
              --write or --admin"

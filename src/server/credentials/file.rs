@@ -11,10 +11,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_api::{CredentialName, Name};
+use quorate_api::{CredentialName, Permissions};
 use quorate_table::{Rights, TokenHash};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use serde_path_to_error::Path;
 
 use super::{TOKEN_PREFIX, generate_token};
 
@@ -47,22 +49,8 @@ pub enum CredentialsError {
 struct Line {
     name: CredentialName,
     sha256: String,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    write: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read_exact: Vec<Name>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    write_exact: Vec<Name>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    read_groups: Vec<String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    inspect: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    backup: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    admin: bool,
+    #[serde(flatten)]
+    permissions: Permissions,
 }
 
 /// A new credential: the access token for its holder, and the line for the server's file.
@@ -76,20 +64,8 @@ pub fn create_credential(rights: &Rights) -> NewCredential {
     let token = generate_token();
     let sha256 = TokenHash::of(token.as_bytes()).to_hex();
 
-    let Rights { name, read, write, read_exact, write_exact, read_groups, inspect, backup, admin } =
-        rights.clone();
-    let line = Line {
-        name,
-        sha256,
-        read,
-        write,
-        read_exact,
-        write_exact,
-        read_groups,
-        inspect,
-        backup,
-        admin,
-    };
+    let Rights { name, permissions } = rights.clone();
+    let line = Line { name, sha256, permissions };
     NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
 }
 
@@ -142,7 +118,7 @@ impl CredentialsFile {
                     malformed(format!("invalid JSON ({reason})"))
                 })?;
             let fields = serde_path_to_error::deserialize(json)
-                .map_err(|error| malformed(explain_field(error.path())))?;
+                .map_err(|error| malformed(explain_field(json, error.path())))?;
 
             self.add(line, fields)?;
             text = quorate_input::trim(&text[json.get().len()..]);
@@ -152,29 +128,8 @@ impl CredentialsFile {
 
     /// Adds one credential. An invalid credential changes nothing.
     fn add(&mut self, line: usize, fields: Line) -> Result<(), CredentialsError> {
-        let Line {
-            name,
-            sha256,
-            read,
-            write,
-            read_exact,
-            write_exact,
-            read_groups,
-            inspect,
-            backup,
-            admin,
-        } = fields;
-        let rights = Rights {
-            name,
-            read,
-            write,
-            read_exact,
-            write_exact,
-            read_groups,
-            inspect,
-            backup,
-            admin,
-        };
+        let Line { name, sha256, permissions } = fields;
+        let rights = Rights { name, permissions };
 
         let hash = TokenHash::from_hex(&sha256).ok_or(CredentialsError::NoHash { line })?;
         if self.tokens.contains_key(&hash) {
@@ -194,7 +149,13 @@ impl CredentialsFile {
 }
 
 /// Says what a rejected field has to be. The parser's own error may quote an access token.
-fn explain_field(path: &serde_path_to_error::Path) -> String {
+fn explain_field(json: &RawValue, path: &Path) -> String {
+    // serde loses the path within flattened fields, so the permissions are parsed again alone.
+    let mut fields = Map::deserialize(json).unwrap_or_default();
+    fields.retain(|field, _| field != "name" && field != "sha256");
+    let alone = serde_path_to_error::deserialize::<_, Permissions>(Value::Object(fields)).err();
+    let path = alone.as_ref().map_or(path, |error| error.path());
+
     let Some(field) = path.iter().next().map(ToString::to_string) else {
         return "it must be an object with name and sha256, and with no field twice".to_owned();
     };
@@ -217,7 +178,10 @@ mod tests {
     use super::*;
 
     fn rights(name: &str, write: &str) -> Rights {
-        Rights { write: vec![write.to_owned()], ..Rights::none(name.parse().unwrap()) }
+        Rights::new(
+            name.parse().unwrap(),
+            Permissions { write: vec![write.to_owned()], ..Permissions::default() },
+        )
     }
 
     fn has(file: &CredentialsFile, token: &str) -> bool {
@@ -250,6 +214,8 @@ mod tests {
             (r#""quorate_secret""#, "an object with name and sha256"),
             (r#"{"name":"a","quorate_secret":1}"#, "the only fields are"),
             (r#"{"name":"a","write":"quorate_secret"}"#, "write must be a list"),
+            (r#"{"name":"a","sha256":"","quorate_secret":1}"#, "the only fields are"),
+            (r#"{"name":"a","sha256":"","admin":false,"admin":true}"#, "no field twice"),
             (r#"{"name":"a","sha256":"quorate_secret"}"#, "line 1: sha256 must be 64"),
             (&format!("{good}\n{good}"), "line 2: the same access token"),
             (&format!("{good}\n{wider}"), "line 2: team is already listed"),

@@ -74,7 +74,7 @@ pub fn plan(
     let mut plan = CredentialPlan { next: current.clone(), now, edits: vec![], tokens: vec![] };
     if current.generation == 0 {
         for (&hash, rights) in &initial.tokens {
-            let permissions = Some(rights.permissions());
+            let permissions = Some(rights.permissions.clone());
             plan.add(NewToken { name: rights.name.clone(), permissions, hash, ttl_ms: None })?;
         }
         plan.tokens.clear();
@@ -128,7 +128,7 @@ impl CredentialPlan {
         }
 
         match (self.next.rights.get(&name), permissions) {
-            (Some(known), Some(wanted)) if known.permissions() != wanted => {
+            (Some(known), Some(wanted)) if known.permissions != wanted => {
                 return Err(CredentialRejection::Conflict(format!(
                     "{name} exists with other permissions: give the same ones or none, or first \
                      change them with `quorate credential update`"
@@ -200,7 +200,9 @@ impl CredentialPlan {
 
 /// Checks the credentials that a change would leave.
 fn check(next: &ClusterCredentials) -> Result<(), String> {
-    let admins = BTreeSet::from_iter(next.rights.values().filter(|it| it.admin).map(|it| &it.name));
+    let admins = BTreeSet::from_iter(
+        next.rights.values().filter(|it| it.permissions.admin).map(|it| &it.name),
+    );
     if !next.tokens.values().any(|it| it.expires_at.is_none() && admins.contains(&it.name)) {
         return Err("the cluster must have an admin's access token without an expiry: first run \
                     `quorate credential create NAME --admin`, or import a file that has one"
@@ -230,7 +232,7 @@ fn check(next: &ClusterCredentials) -> Result<(), String> {
     Ok(())
 }
 
-fn key_bytes(rights: &Rights) -> usize {
+fn key_bytes(Rights { permissions: rights, .. }: &Rights) -> usize {
     let prefixes = [&rights.read, &rights.write, &rights.read_groups].into_iter().flatten();
     let names = rights.read_exact.iter().chain(&rights.write_exact).map(|name| name.as_str());
     prefixes.map(String::as_str).chain(names).map(|key| key.len() + KEY_OVERHEAD_BYTES).sum()
@@ -320,7 +322,7 @@ mod tests {
 
         let same = NewToken { permissions: None, ..weak };
         run(&mut state, CredentialChange::Add(vec![same]), 0).unwrap();
-        assert!(state.rights.values().all(|rights| rights.admin) && state.tokens.len() == 2);
+        assert!(state.rights.values().all(|it| it.permissions.admin) && state.tokens.len() == 2);
     }
 
     #[test]
@@ -346,7 +348,10 @@ mod tests {
 
     #[test]
     fn only_the_first_change_imports_the_initial_credentials() {
-        let admin = Rights { admin: true, ..Rights::none("first".parse().unwrap()) };
+        let admin = Rights::new(
+            "first".parse().unwrap(),
+            Permissions { admin: true, ..Permissions::default() },
+        );
         let initial = CredentialsFile::parse(&create_credential(&admin).line).unwrap();
         let tokens_after = |state| {
             let planned = plan(&state, &initial, add("team", "t", None), UnixMillis(0)).unwrap();

@@ -503,7 +503,7 @@ impl CredentialSync {
 
         let credentials = cluster.rights.iter().map(|(name, rights)| ListedCredentialBody {
             name: name.to_string(),
-            permissions: rights.permissions(),
+            permissions: rights.permissions.clone(),
             tokens: by_name.remove(name).unwrap_or_default(),
         });
         Ok(CredentialListBody {

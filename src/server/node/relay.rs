@@ -14,7 +14,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use quorate_api::{NodeId, NodeStatus, PeerState, RelayedBody, write};
+use quorate_api::{NodeId, NodeStatus, PeerState, Permissions, RelayedBody, write};
 use quorate_table::Rights;
 use tokio::time::Instant;
 
@@ -51,8 +51,11 @@ impl Relay {
         // The self-check commits a command, and so needs a caller with some right to write. The
         // relaying node has checked the real client's rights. A right to an unused prefix satisfies
         // the self-check without giving access to any data.
-        let rights = Rights::none("relayed".parse().expect("the name is valid"));
-        let caller = Principal::with(Rights { write: vec![UNUSED_PREFIX.to_owned()], ..rights });
+        let name = "relayed".parse().expect("the name is valid");
+        let caller = Principal::with(Rights::new(
+            name,
+            Permissions { write: vec![UNUSED_PREFIX.to_owned()], ..Permissions::default() },
+        ));
 
         Self { transport, peers, caller, api: OnceLock::new() }
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use quorate_api::{CredentialListBody, CredentialName, FailureReason, UnixMillis};
+use quorate_api::{CredentialListBody, CredentialName, FailureReason, Permissions, UnixMillis};
 use quorate_table::{ClusterCredentials, Rights, TokenHash};
 use ring::hmac;
 use tokio::time::{Instant, sleep};
@@ -218,8 +218,7 @@ impl Credentials {
 /// Hashes the access tokens and their permissions, regardless of the order of lines and prefixes.
 fn fingerprint(tokens: &BTreeMap<&TokenHash, &Arc<Rights>>) -> TokenHash {
     let lines = tokens.iter().map(|(hash, rights)| {
-        let Rights {
-            name,
+        let Permissions {
             read,
             write,
             read_exact,
@@ -228,7 +227,7 @@ fn fingerprint(tokens: &BTreeMap<&TokenHash, &Arc<Rights>>) -> TokenHash {
             inspect,
             backup,
             admin,
-        } = &***rights;
+        } = &rights.permissions;
         let keys = |keys: &[String]| BTreeSet::from_iter(keys.iter().cloned());
         let mut prefixes = vec![keys(read), keys(write)];
 
@@ -242,7 +241,7 @@ fn fingerprint(tokens: &BTreeMap<&TokenHash, &Arc<Rights>>) -> TokenHash {
         }
 
         let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
-        (hash.0, name.as_str(), prefixes, exact, admin)
+        (hash.0, rights.name.as_str(), prefixes, exact, admin)
     });
     TokenHash::of(&serde_json::to_vec(&Vec::from_iter(lines)).expect("credentials are plain data"))
 }
@@ -305,7 +304,7 @@ impl Service {
                 begin("add access token", target)
             })),
             CredentialChange::Update(rights) => {
-                let allows = permissions(rights.permissions());
+                let allows = permissions(rights.permissions.clone());
                 vec![begin("update credential", format!("{}, permissions {allows}", rights.name))]
             }
             CredentialChange::Revoke { name, id: Some(id) } => {
@@ -353,7 +352,10 @@ mod tests {
     use crate::credentials::create_credential;
 
     fn rights(name: &str, write: &str) -> Rights {
-        Rights { write: vec![write.to_owned()], ..Rights::none(name.parse().unwrap()) }
+        Rights::new(
+            name.parse().unwrap(),
+            Permissions { write: vec![write.to_owned()], ..Permissions::default() },
+        )
     }
 
     #[test]
@@ -407,9 +409,14 @@ mod tests {
 
     #[test]
     fn m2_a_credential_counts_once_as_a_writer_and_a_reader_not_at_all() {
-        let reader =
-            Rights { read: vec![String::new()], ..Rights::none("reader".parse().unwrap()) };
-        let admin = Rights { admin: true, ..Rights::none("root".parse().unwrap()) };
+        let reader = Rights::new(
+            "reader".parse().unwrap(),
+            Permissions { read: vec![String::new()], ..Permissions::default() },
+        );
+        let admin = Rights::new(
+            "root".parse().unwrap(),
+            Permissions { admin: true, ..Permissions::default() },
+        );
         let all = [reader, rights("team", "team/"), rights("team", "team/"), admin];
         let lines = all.map(|rights| create_credential(&rights).line);
         let writers = |len: usize| Credentials::parse(&lines[..len].join("\n")).unwrap().writers;

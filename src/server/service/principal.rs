@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_api::{Action, CredentialBody, CredentialName, Name, Query, UnixMillis};
+use quorate_api::{Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis};
 use quorate_table::{Rights, TokenHash};
 
 use crate::limits::{Tenant, Usage};
@@ -155,12 +155,12 @@ impl Principal {
     /// Returns whether the client may do everything, as all may on a server without credentials.
     pub fn is_admin(&self) -> bool {
         matches!(self.identity, Identity::Unrestricted)
-            || self.rights().is_some_and(|rights| rights.admin)
+            || self.permissions().is_some_and(|rights| rights.admin)
     }
 
     /// Returns whether the client may read everything, including the leases of others.
     pub fn may_inspect(&self) -> bool {
-        self.is_admin() || self.rights().is_some_and(|rights| rights.inspect)
+        self.is_admin() || self.permissions().is_some_and(|rights| rights.inspect)
     }
 
     /// Returns the resources that the client's credential has taken, if it competes with others.
@@ -178,6 +178,10 @@ impl Principal {
 
     pub(super) fn rights(&self) -> Option<&Rights> {
         self.account().map(|account| &*account.rights)
+    }
+
+    fn permissions(&self) -> Option<&Permissions> {
+        self.rights().map(|rights| &rights.permissions)
     }
 
     fn account(&self) -> Option<&Account> {
@@ -201,7 +205,7 @@ impl Principal {
 
     /// Returns the prefixes that a non-admin client may read, which include its writable prefixes.
     pub(super) fn readable_prefixes(&self) -> impl Iterator<Item = &str> {
-        self.rights()
+        self.permissions()
             .into_iter()
             .flat_map(|rights| rights.read.iter().chain(&rights.write))
             .map(String::as_str)
@@ -209,17 +213,17 @@ impl Principal {
 
     /// Returns the further prefixes under which the client may read groups, but not names.
     pub(super) fn readable_group_prefixes(&self) -> impl Iterator<Item = &str> {
-        self.rights().into_iter().flat_map(|rights| &rights.read_groups).map(String::as_str)
+        self.permissions().into_iter().flat_map(|rights| &rights.read_groups).map(String::as_str)
     }
 
     /// Returns the exact names that a non-admin client may read, including those that it may write.
     pub(super) fn readable_exact(&self) -> impl Iterator<Item = &str> {
-        let read_only = self.rights().into_iter().flat_map(|rights| &rights.read_exact);
+        let read_only = self.permissions().into_iter().flat_map(|rights| &rights.read_exact);
         read_only.map(Name::as_str).chain(self.writable_exact())
     }
 
     fn writable_exact(&self) -> impl Iterator<Item = &str> {
-        self.rights().into_iter().flat_map(|rights| &rights.write_exact).map(Name::as_str)
+        self.permissions().into_iter().flat_map(|rights| &rights.write_exact).map(Name::as_str)
     }
 
     /// Returns the client's permissions. Lists leave out what it may not read, so only these
@@ -231,7 +235,7 @@ impl Principal {
         let admin = self.is_admin();
 
         // The empty prefix covers everything, and so describes an admin.
-        let (read, write) = match self.rights() {
+        let (read, write) = match self.permissions() {
             Some(rights) if rights.inspect && !admin => (vec![String::new()], rights.write.clone()),
             Some(rights) if !admin => {
                 (self.readable_prefixes().map(str::to_owned).collect(), rights.write.clone())
@@ -241,8 +245,8 @@ impl Principal {
         let read_exact = self.readable_exact().map(str::to_owned).collect();
         let write_exact = self.writable_exact().map(str::to_owned).collect();
         let read_groups = self.readable_group_prefixes().map(str::to_owned).collect();
-        let inspect = self.rights().is_some_and(|rights| rights.inspect);
-        let backup = self.rights().is_some_and(|rights| rights.backup);
+        let inspect = self.permissions().is_some_and(|rights| rights.inspect);
+        let backup = self.permissions().is_some_and(|rights| rights.backup);
 
         Ok(CredentialBody {
             name,
@@ -304,7 +308,7 @@ impl Principal {
         if self.is_admin() {
             return true;
         }
-        let Some(rights) = self.rights() else { return false };
+        let Some(rights) = self.permissions() else { return false };
         rights.write.iter().any(|writable| prefix.starts_with(writable))
     }
 
@@ -313,7 +317,7 @@ impl Principal {
         if self.is_admin() {
             return true;
         }
-        let Some(rights) = self.rights() else { return false };
+        let Some(rights) = self.permissions() else { return false };
         !rights.write.is_empty() || !rights.write_exact.is_empty()
     }
 
@@ -343,7 +347,7 @@ impl Principal {
     }
 
     pub(super) fn check_backup(&self) -> Result<(), Forbidden> {
-        if self.is_admin() || self.rights().is_some_and(|rights| rights.backup) {
+        if self.is_admin() || self.permissions().is_some_and(|rights| rights.backup) {
             return Ok(());
         }
         Err(Forbidden("take a backup; use a credential with --backup or --admin".to_owned()))
@@ -385,7 +389,8 @@ impl Principal {
             return Ok(());
         }
 
-        let lists = self.rights().map(|rights| [&rights.read, &rights.write, &rights.read_groups]);
+        let lists =
+            self.permissions().map(|rights| [&rights.read, &rights.write, &rights.read_groups]);
         let has_star = lists.into_iter().flatten().flatten().any(|prefix| prefix.ends_with('*'));
         let advice = if has_star { "; a prefix is not a pattern, so remove the star" } else { "" };
         Err(Forbidden(format!("{verb} {key:?}{advice}")))
@@ -399,7 +404,10 @@ mod tests {
     fn caller(name: &str, admin: bool) -> Principal {
         let read = vec!["shared/".to_owned()];
         let write = vec!["team/".to_owned()];
-        Principal::with(Rights { read, write, admin, ..Rights::none(name.parse().unwrap()) })
+        Principal::with(Rights::new(
+            name.parse().unwrap(),
+            Permissions { read, write, admin, ..Permissions::default() },
+        ))
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use quorate_api::Permissions;
 use quorate_referee::internals::systems::NodeDisk;
 use quorate_server::{Rights, TokenHash, create_credential};
 use serde_json::{Value, json};
@@ -23,7 +24,10 @@ struct Secured {
 /// Returns an access token, and its line for a file.
 fn line(name: &str, admin: bool) -> (String, String) {
     let write = vec![format!("{name}/")];
-    let made = create_credential(&Rights { write, admin, ..Rights::none(name.parse().unwrap()) });
+    let made = create_credential(&Rights::new(
+        name.parse().unwrap(),
+        Permissions { write, admin, ..Permissions::default() },
+    ));
     (made.token, made.line)
 }
 

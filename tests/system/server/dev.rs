@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -326,7 +327,8 @@ fn commands_without_endpoints_work_while_the_first_server_is_down() {
 #[test]
 fn another_program_on_the_control_port_cannot_divert_access_tokens() {
     let dir = temporary();
-    let rights = Rights { admin: true, ..Rights::none("root".parse().unwrap()) };
+    let rights =
+        Rights::new("root".parse().unwrap(), Permissions { admin: true, ..Permissions::default() });
     let credential = create_credential(&rights);
     let file = dir.path().join("credentials");
     std::fs::write(&file, &credential.line).unwrap();

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::{temporary, until};
@@ -13,7 +14,10 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let none = |name: &str| Rights::none(name.parse().unwrap());
     let write_exact = vec!["can-stop".parse().unwrap()];
-    let common = create_credential(&Rights { write_exact, ..none("common") });
+    let common = create_credential(&Rights::new(
+        "common".parse().unwrap(),
+        Permissions { write_exact, ..Permissions::default() },
+    ));
     let extra = create_credential(&none("extra"));
     fs::write(file("token"), &common.token).unwrap();
     fs::write(file("1"), format!("{}\n{}", common.line, extra.line)).unwrap();

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::{Child, Command, Output};
 
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use serde_json::Value;
 use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
@@ -17,8 +18,10 @@ impl Server {
         let mut lines = Vec::new();
         for name in ["admin", "team", "other"] {
             let write = vec![format!("{name}/")];
-            let rights = Rights::none(name.parse().unwrap());
-            let made = create_credential(&Rights { write, admin: name == "admin", ..rights });
+            let made = create_credential(&Rights::new(
+                name.parse().unwrap(),
+                Permissions { write, admin: name == "admin", ..Permissions::default() },
+            ));
             fs::write(nodes.dir.path().join(name), made.token).unwrap();
             lines.push(made.line);
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use fantoccini::Locator;
 use fantoccini::key::Key;
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use serde_json::{Value, json};
 use test_support::browser::{BROWSERS, Browser};
@@ -406,7 +407,8 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_shows_the_dashboard_only_with_an_access_token() {
     let _turn = BROWSERS.read().await;
-    let rights = Rights { admin: true, ..Rights::none("ops".parse().unwrap()) };
+    let rights =
+        Rights::new("ops".parse().unwrap(), Permissions { admin: true, ..Permissions::default() });
     let credential = create_credential(&rights);
     let dir = temporary();
     let file = dir.path().join("credentials");
@@ -476,7 +478,8 @@ async fn the_history_of_a_name_has_the_words_of_the_command_and_needs_no_mouse()
     const LONG_TTL_MS: u64 = 600_000;
 
     let _turn = BROWSERS.read().await;
-    let rights = Rights { admin: true, ..Rights::none("ops".parse().unwrap()) };
+    let rights =
+        Rights::new("ops".parse().unwrap(), Permissions { admin: true, ..Permissions::default() });
     let credential = create_credential(&rights);
     let dir = temporary();
     let file = dir.path().join("credentials");

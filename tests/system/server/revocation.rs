@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_api::Permissions;
 use quorate_client::{Client, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
@@ -25,8 +26,10 @@ fn credential(name: &str, read: &[&str], admin: bool) -> Credential {
     let read = read.iter().map(|prefix| (*prefix).to_owned()).collect();
     // Only a credential that may write something gets an inbox.
     let write = vec!["unused/".to_owned()];
-    let created =
-        create_credential(&Rights { read, write, admin, ..Rights::none(name.parse().unwrap()) });
+    let created = create_credential(&Rights::new(
+        name.parse().unwrap(),
+        Permissions { read, write, admin, ..Permissions::default() },
+    ));
     Credential { bearer: format!("Bearer {}", created.token), line: created.line }
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use futures_util::future::join_all;
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use serde_json::{Value, json};
 use test_support::nodes::{Nodes, quorate_path, stderr};
@@ -102,11 +103,10 @@ impl Tenant {
 fn start() -> (Nodes, tempfile::TempDir, [Tenant; 3]) {
     let credentials = ["root", "ci", "shop"].map(|name| {
         let write = vec![format!("{name}/")];
-        create_credential(&Rights {
-            write,
-            admin: name == "root",
-            ..Rights::none(name.parse().unwrap())
-        })
+        create_credential(&Rights::new(
+            name.parse().unwrap(),
+            Permissions { write, admin: name == "root", ..Permissions::default() },
+        ))
     });
     let directory = temporary();
     let file = directory.path().join("credentials");

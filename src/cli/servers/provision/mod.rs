@@ -23,7 +23,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_api::SERVERS_MAX;
+use quorate_api::{Permissions, SERVERS_MAX};
 use quorate_server::{Rights, create_credential, node_name, verify_backup};
 
 use self::authority::Authority;
@@ -202,7 +202,10 @@ fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, Us
     let cluster_key = format!("{}\n", digits.concat());
     files.add("cluster.key", cluster_key.clone());
 
-    let admin = create_credential(&Rights { admin: true, ..Rights::none("admin".parse()?) });
+    let admin = create_credential(&Rights::new(
+        "admin".parse()?,
+        Permissions { admin: true, ..Permissions::default() },
+    ));
     let initial_credentials = format!("{}\n", admin.line);
     files.add("admin.token", format!("{}\n", admin.token));
     files.add(INITIAL_CREDENTIALS, initial_credentials.clone());

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use quorate_api::Mode;
+use quorate_api::{Mode, Permissions};
 use quorate_client::{Client, Error};
 use test_support::certificates::Authority;
 use test_support::raw;
@@ -27,7 +27,10 @@ const SOON: Duration = Duration::from_secs(20);
 /// Returns the access token of a credential that may read everything, and its line for the file of
 /// credentials.
 fn credential(name: &str) -> (String, String) {
-    let rights = Rights { read: vec![String::new()], ..Rights::none(name.parse().unwrap()) };
+    let rights = Rights::new(
+        name.parse().unwrap(),
+        Permissions { read: vec![String::new()], ..Permissions::default() },
+    );
     let created = create_credential(&rights);
     (created.token, created.line)
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_api::{
-    Entry, Holder, Mode, Outcome, Provenance, QueryResult, Rejection, Reply, Revision, Token,
-    UnixMillis,
+    Entry, Holder, Mode, Outcome, Permissions, Provenance, QueryResult, Rejection, Reply, Revision,
+    Token, UnixMillis,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use test_support::raw;
@@ -181,7 +181,10 @@ async fn only_received_body_bytes_count_against_the_limit() {
 async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let created = ["team", "other"].map(|name| {
         let name = name.parse().unwrap();
-        create_credential(&Rights { write: vec![String::new()], ..Rights::none(name) })
+        create_credential(&Rights::new(
+            name,
+            Permissions { write: vec![String::new()], ..Permissions::default() },
+        ))
     });
     let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
     let credentials = Trusted::new(Credentials::parse(&lines).unwrap());
@@ -219,10 +222,10 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
 
 #[tokio::test]
 async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
-    let created = create_credential(&Rights {
-        write: vec!["team/".into()],
-        ..Rights::none("team".parse().unwrap())
-    });
+    let created = create_credential(&Rights::new(
+        "team".parse().unwrap(),
+        Permissions { write: vec!["team/".into()], ..Permissions::default() },
+    ));
     let credentials = Trusted::new(Credentials::parse(&created.line).unwrap());
     let server = Server::start_with(
         ServeOptions::default(),

@@ -4,8 +4,8 @@
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
 use quorate_api::{
-    Action, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, QueryResult, Reply,
-    Revision,
+    Action, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Permissions, Provenance,
+    QueryResult, Reply, Revision,
 };
 use serde_json::{Value, json};
 
@@ -18,12 +18,10 @@ use crate::service::Principal;
 /// Returns a principal with these readable and writable prefixes.
 fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-    Principal::with(Rights {
-        read: texts(read),
-        write: texts(write),
-        admin,
-        ..Rights::none(name.parse().unwrap())
-    })
+    Principal::with(Rights::new(
+        name.parse().unwrap(),
+        Permissions { read: texts(read), write: texts(write), admin, ..Permissions::default() },
+    ))
 }
 
 /// Sends a request, and returns the status and body of the response.
@@ -307,12 +305,15 @@ async fn leases_belong_to_the_credential_that_made_them() {
 async fn an_exact_permission_covers_one_key_and_no_prefix() {
     let api = router(reference());
     let admin = caller("root", &[], &[], true);
-    let team = Principal::with(Rights {
-        read: vec!["b/".to_owned()],
-        read_exact: ["absent", "api", "b/1", "db"].map(|key| key.parse().unwrap()).into(),
-        write_exact: vec!["api".parse().unwrap()],
-        ..Rights::none("team".parse().unwrap())
-    });
+    let team = Principal::with(Rights::new(
+        "team".parse().unwrap(),
+        Permissions {
+            read: vec!["b/".to_owned()],
+            read_exact: ["absent", "api", "b/1", "db"].map(|key| key.parse().unwrap()).into(),
+            write_exact: vec!["api".parse().unwrap()],
+            ..Permissions::default()
+        },
+    ));
 
     for (key, read, write) in [
         ("absent-not", 403, 403),
@@ -360,7 +361,10 @@ async fn a_permission_for_groups_covers_no_name() {
     let api = router(reference());
     let admin = caller("root", &[], &[], true);
     let read_groups = vec!["web".to_owned()];
-    let agent = Principal::with(Rights { read_groups, ..Rights::none("agent".parse().unwrap()) });
+    let agent = Principal::with(Rights::new(
+        "agent".parse().unwrap(),
+        Permissions { read_groups, ..Permissions::default() },
+    ));
 
     for key in ["db", "web"] {
         send(&api, &admin, Method::PUT, &format!("/v1/names/{key}"), r#"{"owner":"x"}"#).await;

@@ -4,6 +4,7 @@
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::AUTHORIZATION;
+use quorate_api::Permissions;
 
 use super::support::with_credentials;
 use crate::http::{HttpApi, HttpConfig, router};
@@ -23,7 +24,12 @@ pub struct TwoTenants {
 
 impl TwoTenants {
     pub fn new(state: HttpConfig) -> Self {
-        let admin = |name: &str| Rights { admin: true, ..Rights::none(name.parse().unwrap()) };
+        let admin = |name: &str| {
+            Rights::new(
+                name.parse().unwrap(),
+                Permissions { admin: true, ..Permissions::default() },
+            )
+        };
         let created = TENANTS.map(|name| create_credential(&admin(name)));
         let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
         let credentials = Trusted::new(Credentials::parse(&lines).unwrap());

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use quorate_api::{
-    Action, Consistency, Faults, Filter, Meta, Mode, Page, Query, Recipient, WatchFrom,
-    WatchRequest,
+    Action, Consistency, Faults, Filter, Meta, Mode, Page, Permissions, Query, Recipient,
+    WatchFrom, WatchRequest,
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use crate::trust::Trusted;
 use crate::{Rights, create_credential};
 
 fn rights(name: &str, admin: bool) -> Rights {
-    Rights { admin, ..Rights::none(name.parse().unwrap()) }
+    Rights::new(name.parse().unwrap(), Permissions { admin, ..Permissions::default() })
 }
 
 /// The expected response of a route to a credential without permissions.

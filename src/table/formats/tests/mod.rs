@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_api::{
-    Action, ApToken, Condition, Guard, LeaseEpoch, Meta, Revision, Token, UnixMillis,
+    Action, ApToken, Condition, Guard, LeaseEpoch, Meta, Permissions, Revision, Token, UnixMillis,
 };
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
@@ -127,15 +127,18 @@ fn conditions() -> Vec<(&'static str, Condition)> {
 
 /// Returns an edit of each kind, after which a credential has a valid and a revoked access token.
 fn credential_edits() -> Vec<CredentialEdit> {
-    let rights = Rights {
-        read: vec!["r".into()],
-        write: vec!["w".into()],
-        read_exact: vec![text("re")],
-        write_exact: vec![text("we")],
-        read_groups: vec!["g".into()],
-        backup: true,
-        ..Rights::none(text("team"))
-    };
+    let rights = Rights::new(
+        text("team"),
+        Permissions {
+            read: vec!["r".into()],
+            write: vec!["w".into()],
+            read_exact: vec![text("re")],
+            write_exact: vec![text("we")],
+            read_groups: vec!["g".into()],
+            backup: true,
+            ..Permissions::default()
+        },
+    );
     let token = IssuedToken {
         name: text("team"),
         created_at: UnixMillis(7),

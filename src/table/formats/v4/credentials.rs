@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use minicbor::bytes::ByteArray;
 use minicbor::{Decode, Encode};
-use quorate_api::{Name, UnixMillis, committed};
+use quorate_api::{Name, Permissions, UnixMillis, committed};
 
 use super::{append, text};
 use crate::credentials::{ClusterCredentials, CredentialEdit, IssuedToken, Rights, TokenHash};
@@ -81,8 +81,8 @@ impl From<CredentialEdit> for EditRecord {
         match edit {
             CredentialEdit::Generation(generation) => Self::Generation(generation),
             CredentialEdit::Define(rights) => {
-                let Rights {
-                    name,
+                let Rights { name, permissions } = Arc::unwrap_or_clone(rights);
+                let Permissions {
                     read,
                     write,
                     read_exact,
@@ -91,7 +91,7 @@ impl From<CredentialEdit> for EditRecord {
                     inspect,
                     backup,
                     admin,
-                } = Arc::unwrap_or_clone(rights);
+                } = permissions;
                 let texts = |names: Vec<Name>| names.into_iter().map(String::from).collect();
                 let [read_exact, write_exact] = [read_exact, write_exact].map(texts);
                 let name = name.into();
@@ -139,17 +139,19 @@ impl TryFrom<EditRecord> for CredentialEdit {
                 inspect,
                 backup,
                 admin,
-            } => Self::Define(Arc::new(Rights {
-                name: text(&name)?,
-                read,
-                write,
-                read_exact: names(read_exact)?,
-                write_exact: names(write_exact)?,
-                read_groups,
-                inspect,
-                backup,
-                admin,
-            })),
+            } => Self::Define(Arc::new(Rights::new(
+                text(&name)?,
+                Permissions {
+                    read,
+                    write,
+                    read_exact: names(read_exact)?,
+                    write_exact: names(write_exact)?,
+                    read_groups,
+                    inspect,
+                    backup,
+                    admin,
+                },
+            ))),
             EditRecord::Forget(name) => Self::Forget(text(&name)?),
             EditRecord::Issue { hash, name, created_at, expires_at } => {
                 let token = IssuedToken {

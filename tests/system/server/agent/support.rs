@@ -10,6 +10,7 @@ use std::time::Duration;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -396,18 +397,20 @@ pub struct Credential {
 impl Credential {
     pub fn new(name: &str, read: &[&str], write: &[&str]) -> Self {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        let rights = Rights {
-            read: texts(read),
-            write: texts(write),
-            ..Rights::none(name.parse().unwrap())
-        };
+        let rights = Rights::new(
+            name.parse().unwrap(),
+            Permissions { read: texts(read), write: texts(write), ..Permissions::default() },
+        );
         Self::with(&rights)
     }
 
     /// Returns a credential that may write exactly these services.
     pub fn exact(name: &str, services: &[&str]) -> Self {
         let write_exact = services.iter().map(|service| service.parse().unwrap()).collect();
-        Self::with(&Rights { write_exact, ..Rights::none(name.parse().unwrap()) })
+        Self::with(&Rights::new(
+            name.parse().unwrap(),
+            Permissions { write_exact, ..Permissions::default() },
+        ))
     }
 
     fn with(rights: &Rights) -> Self {
