@@ -347,23 +347,25 @@ impl From<CommandFailure> for FailureReason {
     }
 }
 
-/// Maximum bytes of metadata in the rejections of one batch. A short command can be rejected with a
-/// large existing entry.
-pub const REJECTED_META_LEN_MAX: usize = 1 << 20;
+/// Maximum bytes of metadata in the rejections of one batch, and again in its other outcomes. A
+/// short command can find a long entry in its way, or keep the metadata of one.
+pub const BATCH_META_LEN_MAX: usize = 1 << 20;
 
-/// Empties the metadata of a batch's rejections beyond [`REJECTED_META_LEN_MAX`].
+/// Omits the metadata of a batch's outcomes beyond [`BATCH_META_LEN_MAX`].
 ///
 /// Outcomes leave a node in two places, and each has to bound its own buffer: the HTTP response in
 /// either mode, and the Raft leader's response to a follower that has forwarded the batch.
-pub fn limit_rejected_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
-    let mut len = 0;
+pub fn limit_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
+    let mut rejected_len = 0;
+    let mut accepted_len = 0;
     for outcome in outcomes {
-        let Outcome::Rejected(rejection) = outcome else { continue };
-        let Some(current) = rejection.current_mut() else { continue };
+        let is_rejected = matches!(outcome, Outcome::Rejected(_));
+        let len = if is_rejected { &mut rejected_len } else { &mut accepted_len };
+        let Some(entry) = outcome.entry_mut() else { continue };
 
-        len += current.meta.size();
-        if len > REJECTED_META_LEN_MAX {
-            current.meta = Meta::empty();
+        *len += entry.meta.size();
+        if *len > BATCH_META_LEN_MAX && entry.meta != Meta::empty() {
+            entry.meta = Meta::omitted();
         }
     }
 }

@@ -261,7 +261,7 @@ fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
 ///
 /// Metadata above 16 KiB is *large*. Only a name in `cp` may have that, up to 700 KiB. A lookup
 /// returns it, whereas events, lists and the responses to writes [omit](Self::is_omitted) it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub struct Meta(
     /// None for the empty object, which most entries have. An empty text for omitted metadata.
     Option<Arc<str>>,
@@ -353,6 +353,16 @@ impl fmt::Debug for Meta {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = if self.is_omitted() { "omitted" } else { self.as_str() };
         f.debug_tuple("Meta").field(&text).finish()
+    }
+}
+
+impl PartialEq for Meta {
+    fn eq(&self, other: &Self) -> bool {
+        // Clones of large metadata are compared often, and need not be read.
+        match (&self.0, &other.0) {
+            (Some(one), Some(other)) => Arc::ptr_eq(one, other) || one == other,
+            (one, other) => one.is_none() && other.is_none(),
+        }
     }
 }
 

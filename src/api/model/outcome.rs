@@ -99,6 +99,11 @@ pub enum Rejection {
 }
 
 impl Outcome {
+    /// Omits the large metadata of the outcome's entry, as the response to every write does.
+    pub fn omit_large_meta(&mut self) {
+        self.entry_mut().into_iter().for_each(|entry| entry.meta.omit_if_large());
+    }
+
     /// Returns the entry that the command has written, or has found in its way.
     pub fn entry_mut(&mut self) -> Option<&mut Entry> {
         match self {

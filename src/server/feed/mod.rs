@@ -264,6 +264,11 @@ impl<E> Feed<E> {
         }
     }
 
+    /// Charges the [`StatePin`]s for replaced data that the appended events do not contain.
+    pub fn add_replaced(&self, weight: usize) {
+        self.ring().appended_weight += weight as u64;
+    }
+
     /// Adds to the weight of an event, unless the history has dropped the event meanwhile.
     fn add_weight(&self, event: &Arc<FeedEvent<E>>, weight: usize) {
         let mut ring = self.ring();

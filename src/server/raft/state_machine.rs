@@ -253,8 +253,8 @@ impl StateMachine {
             return;
         }
 
-        // Change only the private table, and collect all other effects. If an entry cannot be
-        // decoded or causes a panic, nobody has seen any part of the batch.
+        // Change only the private table, and publish no effect yet. If an entry cannot be decoded
+        // or causes a panic, nobody has seen any part of the batch.
         let mut responses = Vec::with_capacity(batch.len());
         let mut events = Events::default();
         let mut memberships = Vec::new();
@@ -281,14 +281,10 @@ impl StateMachine {
             membership.follow(stored);
             self.publish_membership(membership);
         }
-        if let Some(revision) = events.first_revision {
-            self.events.begin_at(revision + 1);
-        }
         self.publish();
 
         // Waiters, watchers and lease timers learn of a change only once a read would show it.
         self.waiting_requests.wake(&events.ended_waits);
-        self.events.append(events.change_sets);
         self.events.publish();
         self.lease_clock.apply(&events.leases);
 
@@ -325,7 +321,9 @@ impl StateMachine {
 
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => {
-                self.table.apply_log_command(&proposal.decode()?, events)
+                self.table.apply_in_steps(&proposal.decode()?, events, |events| {
+                    append_changes(&self.events, events)
+                })
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
         };
@@ -374,6 +372,18 @@ impl StateMachine {
         }
         self.published.store(Arc::new(state));
         self.next_index.send_replace(next_index);
+    }
+}
+
+/// Moves the change sets to the feed, which drops what exceeds its budget. Readers do not see them
+/// until they are published.
+fn append_changes(feed: &Feed<ChangeSet>, events: &mut Events) {
+    if let Some(revision) = events.first_revision.take() {
+        feed.begin_at(revision + 1);
+    }
+    feed.append(events.change_sets.drain(..));
+    if events.replaced_large_bytes > 0 {
+        feed.add_replaced(std::mem::take(&mut events.replaced_large_bytes));
     }
 }
 

@@ -145,6 +145,8 @@ impl Service {
 
         let read = QueryOptions {
             forward: options.forward,
+            // The response to a write omits large metadata.
+            large_meta: Some(false),
             ..QueryOptions::new(options.deadline, Consistency::default_of(mode))
         };
 

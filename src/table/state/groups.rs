@@ -14,12 +14,13 @@ use quorate_api::{
 
 use super::leases::Key;
 use super::packed::{PackedMap, group_prefix};
+use super::shared::SharingMap;
 use super::{Events, Grant, GrantState, NoSuchGrant, Table};
 
 /// Every group with its members, including those of ending leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Groups {
-    pub members: PackedMap<(Group, Member), Grant>,
+    pub members: SharingMap<(Group, Member), Grant>,
     /// The number of members of each group, so that a list of groups need not read the members. It
     /// is counted again when a snapshot is decoded.
     pub sizes: PackedMap<Group, u64>,
@@ -57,7 +58,7 @@ impl Groups {
 
     /// Adds or replaces a membership. The first member creates the group.
     pub fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
-        let previous = self.members.insert(&(group.clone(), member.clone()), grant);
+        let previous = self.members.insert(&(group.clone(), member.clone()), grant.clone());
         if previous.is_none() {
             count(&mut self.sizes, group, 1);
         }

@@ -31,6 +31,7 @@ impl Table {
                 events.change_sets.extend(new_events.change_sets);
                 events.leases.extend(new_events.leases);
                 events.ended_waits.extend(new_events.ended_waits);
+                events.replaced_large_bytes += new_events.replaced_large_bytes;
             }
             Err((rejected, rejection)) => results.extend((0..write.commands.len()).map(|index| {
                 let own = if index == rejected { rejection.clone() } else { Rejection::Aborted };

@@ -88,7 +88,7 @@ impl Table {
             Key::Name(name) => {
                 let (owner, before) = self.names.get(&name).expect("it is bound");
                 let after = mark(&before);
-                self.names.insert(&name, &(owner.clone(), after.clone()));
+                self.names.insert(&name, (owner.clone(), after.clone()));
                 (Holder::Owner(name, owner), before, after)
             }
             Key::Member(group, member) => {

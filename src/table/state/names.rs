@@ -143,7 +143,7 @@ impl Table {
         );
         let grant = Grant { meta: new.meta, changed: new.changed, ..current.clone() };
         let entry = grant.entry(previous.holder.clone());
-        self.names.insert(name, &(owner.clone(), grant));
+        self.names.insert(name, (owner.clone(), grant));
 
         let previous = Some(Box::new(previous));
         self.add_revision(vec![Change::Updated { entry: entry.clone(), previous }], events);
@@ -247,9 +247,7 @@ impl Table {
     /// Stores a grant, and moves the name from the previous grant's lease to the new one's. Returns
     /// the previous entry.
     fn replace_grant(&mut self, name: &Name, owner: &Owner, grant: Grant) -> Option<Entry> {
-        let row = (owner.clone(), grant);
-        let previous = self.names.insert(name, &row);
-        let (_, grant) = &row;
+        let previous = self.names.insert(name, (owner.clone(), grant.clone()));
 
         // Unbind first, because both grants may have the same lease.
         if let Some((_, previous)) = &previous {
@@ -261,7 +259,7 @@ impl Table {
             );
             self.leases.unbind(previous, Key::Name(name.clone()));
         }
-        self.leases.bind(grant, Key::Name(name.clone()));
+        self.leases.bind(&grant, Key::Name(name.clone()));
 
         previous.map(|(owner, grant)| grant.entry(Holder::Owner(name.clone(), owner)))
     }

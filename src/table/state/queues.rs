@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::leases::Leases;
 use super::packed::{PackedKey, PackedMap};
+use super::shared::{HasMeta, SharingMap};
 use super::{Events, Grant, GrantState, Table};
 use crate::command::{Command, Write};
 
@@ -40,7 +41,7 @@ const WAITERS_PER_LEASE_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Queues {
     /// The waiters by name and ticket.
-    pub waiters: PackedMap<(Name, u64), Waiter>,
+    pub waiters: SharingMap<(Name, u64), Waiter>,
     tickets: PackedMap<WaiterKey, u64>,
 }
 
@@ -53,6 +54,12 @@ pub struct Waiter {
     /// The node and the time of the command that joined the queue.
     pub node: NodeId,
     pub since: UnixMillis,
+}
+
+impl HasMeta for Waiter {
+    fn meta_mut(&mut self) -> &mut Meta {
+        &mut self.meta
+    }
 }
 
 /// The state of a name for one owner and lease.
@@ -95,7 +102,7 @@ impl PackedKey for WaiterKey {
 
 impl Queues {
     /// Indexes the waiters of a snapshot. They need not be valid.
-    pub fn new(waiters: PackedMap<(Name, u64), Waiter>, leases: &Leases) -> Self {
+    pub fn new(waiters: SharingMap<(Name, u64), Waiter>, leases: &Leases) -> Self {
         let mut tickets = PackedMap::default();
         for ((name, ticket), waiter) in waiters.iter() {
             if let Some(lease) = leases.number(&waiter.lease) {
@@ -174,7 +181,7 @@ impl Table {
             let earlier = self.remove_waiter(name, ticket);
             waiter = Waiter { meta: waiter.meta, ..earlier };
             ticket
-        } else if self.queues.tickets_of(lease).count() < WAITERS_PER_LEASE_MAX {
+        } else if self.queues.tickets.count_within(&lease.to_be_bytes()) < WAITERS_PER_LEASE_MAX {
             self.add_revision(Vec::new(), events);
             self.revision
         } else {
@@ -183,7 +190,7 @@ impl Table {
 
         self.charge_waiter(name, &waiter, usize::strict_add);
         self.queues.tickets.insert(&key, &ticket);
-        self.queues.waiters.insert(&(name.clone(), ticket), &waiter);
+        self.queues.waiters.insert(&(name.clone(), ticket), waiter);
         Rejection::Queued { current }
     }
 
@@ -237,7 +244,7 @@ impl Table {
 
     /// Grants a name to its first waiter, if it is free.
     fn serve_queue(&mut self, name: &Name, at: Option<UnixMillis>, events: &mut Events) {
-        let first = self.queues.waiters.after(&(name.clone(), 0)).next();
+        let first = self.queues.waiters.first_after(&(name.clone(), 0));
         let Some(((first_name, ticket), _)) = first else { return };
         if first_name != *name || self.name(name).is_some() {
             return;
@@ -296,13 +303,15 @@ impl Table {
             return None;
         }
 
-        match self.turn(name, owner, id) {
-            Turn::Granted(entry) if entry.meta == *meta => Some(Outcome::Held { entry }),
+        let mut outcome = match self.turn(name, owner, id) {
+            Turn::Granted(entry) if entry.meta == *meta => Outcome::Held { entry },
             Turn::Queued { meta: queued, .. } if queued == *meta => {
-                Some(Outcome::Rejected(Rejection::Queued { current: self.name(name)? }))
+                Outcome::Rejected(Rejection::Queued { current: self.name(name)? })
             }
-            Turn::Granted(_) | Turn::Queued { .. } | Turn::Absent => None,
-        }
+            Turn::Granted(_) | Turn::Queued { .. } | Turn::Absent => return None,
+        };
+        outcome.omit_large_meta();
+        Some(outcome)
     }
 
     /// Checks the invariants of [`Queues`].

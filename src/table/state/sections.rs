@@ -14,6 +14,7 @@ use super::history::{EndRecord, History};
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
 use super::packed::{PackedBuilder, PackedMap};
 use super::queues::{Queues, Waiter};
+use super::shared::SharingBuilder;
 use super::{Grant, GrantState, Table};
 use crate::credentials::ClusterCredentials;
 
@@ -136,8 +137,8 @@ impl Table {
 /// The table has to pass [`Table::check`] if the rows are untrusted.
 #[derive(Default)]
 pub struct TableBuilder {
-    names: PackedBuilder<Name, (Owner, Grant)>,
-    members: PackedBuilder<(Group, Member), Grant>,
+    names: SharingBuilder<Name, (Owner, Grant)>,
+    members: SharingBuilder<(Group, Member), Grant>,
     group_sizes: PackedBuilder<Group, u64>,
     hidden_sizes: PackedMap<Group, u64>,
     /// The group of the latest member, and its size so far.
@@ -149,7 +150,7 @@ pub struct TableBuilder {
     ended: PackedBuilder<LeaseId, u64>,
     ended_at: PackedBuilder<u64, LeaseId>,
     ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
-    waiters: PackedBuilder<(Name, u64), Waiter>,
+    waiters: SharingBuilder<(Name, u64), Waiter>,
     history: PackedBuilder<(Name, u64), EndRecord>,
     pub credentials: ClusterCredentials,
 }
@@ -157,13 +158,13 @@ pub struct TableBuilder {
 impl TableBuilder {
     pub fn push(&mut self, row: Row) -> io::Result<()> {
         let is_in_order = match row {
-            Row::Name(name, owner, grant) => self.names.push(&name, &(owner, grant)),
+            Row::Name(name, owner, grant) => self.names.push(&name, (owner, grant)),
             Row::Member(group, member, grant) => {
                 self.count_member(&group)?;
                 if grant.state != GrantState::Shown {
                     count(&mut self.hidden_sizes, &group, 1);
                 }
-                self.members.push(&(group, member), &grant)
+                self.members.push(&(group, member), grant)
             }
             Row::Lease(id, lease) => self.leases.push(&id, &lease),
             Row::LeaseId(number, id) => self.lease_ids.push(&number, &id),
@@ -172,7 +173,7 @@ impl TableBuilder {
             Row::Ended(id, at) => self.ended.push(&id, &at),
             Row::EndedAt(at, id) => self.ended_at.push(&at, &id),
             Row::Ending(number, id, end) => self.ending.push(&number, &(id, end)),
-            Row::Waiter(name, ticket, waiter) => self.waiters.push(&(name, ticket), &waiter),
+            Row::Waiter(name, ticket, waiter) => self.waiters.push(&(name, ticket), waiter),
             Row::Past(name, token, record) => self.history.push(&(name, token), &record),
         };
         if is_in_order { Ok(()) } else { Err(io::Error::other("a row is out of order")) }

@@ -16,7 +16,7 @@ use quorate_api::{
     FailureOutcome, Guard, IDENT_LEN_MAX, META_LEN_MAX, Outcome, PAGE_BYTES_MAX, Problem,
     Rejection, batch,
 };
-use quorate_table::SMALL_COMMAND_BYTES;
+use quorate_table::{ActionOptions, SMALL_COMMAND_BYTES};
 
 use super::names::CONDITION_REJECTIONS;
 use crate::http::endpoint::take_or_reject;
@@ -26,7 +26,7 @@ use crate::http::request_error::RequestError;
 use crate::http::response::{Retry, json, ok_json, problem_response};
 use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::Resource;
-use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
+use crate::registry::{BATCH_META_LEN_MAX, limit_metas};
 use crate::service::WriteRules;
 
 pub fn routes() -> Vec<Route> {
@@ -66,7 +66,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     if body.len() > SMALL_COMMAND_BYTES {
         request.begin_bulk_command(options.deadline).await?;
     }
-    let (actions, guards) = read_batch(&request, body)?;
+    let (actions, guards) = read_batch(&request, body, &action)?;
     let is_guarded = guards.is_some();
     let rules = WriteRules { epoch: request.read_epoch(&actions)?, guards, action };
     request.check_large_meta(&actions)?;
@@ -78,7 +78,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     // A command that finds its name taken returns the existing entry with its metadata. Without a
     // limit, a short batch could cause a huge response.
     if let Ok(reply) = &mut result {
-        limit_rejected_metas(&mut reply.value);
+        limit_metas(&mut reply.value);
     }
 
     Ok(request.command_response_with(result, retry, |outcomes, revision| match outcomes.first() {
@@ -105,6 +105,7 @@ fn first_rejection(outcomes: &[Outcome]) -> Problem<'_> {
 fn read_batch(
     request: &HttpRequest,
     body: Bytes,
+    options: &ActionOptions,
 ) -> Result<(Vec<Action>, Option<Vec<Guard>>), RequestError> {
     let BatchBody { commands, guards } = parse_json(&body)?;
     let guards = request.read_guards(guards.as_deref())?;
@@ -128,9 +129,10 @@ fn read_batch(
         .collect::<Result<Vec<_>, RequestError>>()?;
 
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
-    // The response may be as long as the request, plus the metadata in its rejections.
-    let rejected_meta_len = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
-    take_or_reject(request.permit(), Resource::ResponseBytes, body.len() + rejected_meta_len)?;
+    // The response may be as long as the request, plus the metadata that it finds or keeps.
+    let found_len_max = BATCH_META_LEN_MAX * if options.keeps_metadata { 2 } else { 1 };
+    let found_len = (actions.len() * META_LEN_MAX).min(found_len_max);
+    take_or_reject(request.permit(), Resource::ResponseBytes, body.len() + found_len)?;
     Ok((actions, guards))
 }
 

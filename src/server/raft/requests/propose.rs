@@ -31,7 +31,7 @@ use super::forward::NOT_LEADER;
 use crate::limits::ProposalPermit;
 use crate::raft::election::leadership::Leadership;
 use crate::raft::state_machine::Raft;
-use crate::registry::{CommandFailure, limit_rejected_metas};
+use crate::registry::{CommandFailure, limit_metas};
 
 /// The results of a log entry's commands, or one failure for all.
 type ProposalResult = Result<Vec<CommandResult>, CommandFailure>;
@@ -133,9 +133,9 @@ fn split_results(proposed: ProposalResult, proposal_count: usize) -> Vec<Proposa
             results.into_iter().map(|result| Ok(vec![result])).collect()
         }
         Ok(mut results) => {
-            // A rejection can include the metadata of the conflicting entry. Limit the total for a
+            // A result can include the metadata of an existing entry. Limit the total for a
             // client's batch, so that a response to a follower stays within the frame limit.
-            limit_rejected_metas(results.iter_mut().map(|result| &mut result.outcome));
+            limit_metas(results.iter_mut().map(|result| &mut result.outcome));
             vec![Ok(results)]
         }
         Err(failure) => vec![Err(failure); proposal_count],

@@ -43,7 +43,7 @@ pub async fn wait_for_turn(
 
     let table = &state.table;
     let any_credential = None;
-    let outcome = match (turn, table.renewable(lease, any_credential), table.name(name)) {
+    let mut outcome = match (turn, table.renewable(lease, any_credential), table.name(name)) {
         (Turn::Granted(entry), ..) => Outcome::Granted { entry, hides: None },
         (_, Err(rejection), _) => Outcome::Rejected(rejection),
 
@@ -52,5 +52,6 @@ pub async fn wait_for_turn(
         (_, _, Some(current)) => Outcome::Rejected(Rejection::NameTaken { current }),
         (_, _, None) => return Err(FailureReason::Timeout),
     };
+    outcome.omit_large_meta();
     Ok(CommandResult { outcome, revision: table.revision() })
 }
