@@ -13,7 +13,7 @@
 //! A *history* holds recent events or operations, for watchers and peers that lag. It drops items
 //! that are two minutes old, and [`HistoryAge`] says which those are (protocol M1).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use imbl::OrdMap;
 
@@ -23,7 +23,8 @@ use crate::model::ident::{CredentialName, LeaseId, Meta};
 /// The party that data is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableAccount {
-    /// All entries without a lease. They do not record their writer.
+    /// All entries without a lease, and the names that will pass to an heir. They do not record
+    /// their writer.
     Unleased,
     /// The live leases of a credential, with their entries. `None` if the server had no credentials
     /// configured.
@@ -103,6 +104,50 @@ impl TableUsage {
                 self.leases.by_credential.get(credential).map_or(0, |usage| usage.bytes)
             }
         }
+    }
+}
+
+/// The bytes by which accounts grow. No account is listed with zero.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Growth(BTreeMap<TableAccount, usize>);
+
+impl Growth {
+    pub fn accounts(&self) -> impl Iterator<Item = &TableAccount> {
+        self.0.keys()
+    }
+
+    pub fn bytes_of(&self, account: &TableAccount) -> usize {
+        self.0.get(account).copied().unwrap_or(0)
+    }
+
+    pub fn total(&self) -> usize {
+        self.0.values().sum()
+    }
+
+    pub fn grow(&mut self, account: TableAccount, bytes: usize) {
+        if bytes > 0 {
+            *self.0.entry(account).or_default() += bytes;
+        }
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        other.0.iter().for_each(|(account, bytes)| self.grow(account.clone(), *bytes));
+    }
+
+    /// Lowers each account by its growth in `other`, but not below zero.
+    pub fn subtract(&mut self, other: &Self) {
+        self.0.retain(|account, bytes| {
+            *bytes = bytes.saturating_sub(other.bytes_of(account));
+            *bytes > 0
+        });
+    }
+}
+
+impl FromIterator<(TableAccount, usize)> for Growth {
+    fn from_iter<I: IntoIterator<Item = (TableAccount, usize)>>(parts: I) -> Self {
+        let mut growth = Self::default();
+        parts.into_iter().for_each(|(account, bytes)| growth.grow(account, bytes));
+        growth
     }
 }
 

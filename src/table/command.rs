@@ -99,6 +99,16 @@ impl Command {
     }
 }
 
+/// The way in which the growth by a write depends on data that the write does not contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dependence {
+    None,
+    /// It can move existing data to another account, by keeping metadata or by setting terms.
+    Moves,
+    /// It can give a waiter the metadata of an existing entry.
+    Copies,
+}
+
 /// The client that has sent a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Author {

@@ -19,8 +19,8 @@ pub mod snapshot;
 mod state;
 
 pub use crate::command::{
-    ActionOptions, Author, Command, CommandResult, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LogCommand,
-    VERSION_MAX, Write,
+    ActionOptions, Author, Command, CommandResult, Dependence, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX,
+    LogCommand, VERSION_MAX, Write,
 };
 pub use crate::credentials::{
     ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,
@@ -34,5 +34,5 @@ pub use crate::proposal::{
 };
 pub use crate::state::{
     Events, FIRST_REVISION_MAX, GROWTH_FACTOR_MAX, Lease, LeaseEvent, LeaseFacts, QueryScope,
-    RemovedNodes, Row, SnapshotContent, Table, Turn, WaiterSizes, is_linger_timer,
+    RemovedNodes, Row, SnapshotContent, Table, Turn, entry_bytes, is_linger_timer,
 };

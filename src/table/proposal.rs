@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_api::{Action, BATCH_LEN_MAX, EPOCH_MAX, GUARDS_MAX, TTL_MS_MAX, committed};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, LogCommand};
+use crate::command::{Command, Dependence, LogCommand};
 use crate::formats::{Damage, v3, v4};
 
 /// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
@@ -81,6 +81,9 @@ impl Proposal {
         if write.commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
         }
+        if write.commands.len() > 1 && write.commands.iter().any(is_only_sent_alone) {
+            return Err("a batch cannot wait, or create or revoke a lease".to_owned());
+        }
         if write.guards.as_ref().is_some_and(|guards| guards.len() > GUARDS_MAX) {
             return Err("the write has too many guards".to_owned());
         }
@@ -127,6 +130,11 @@ impl Proposal {
         v4::log::Header::of(&self.0).map_or(v3::VERSION, |header| header.version)
     }
 
+    /// Returns how the growth by this proposal depends on the table, without decoding its commands.
+    pub fn dependence(&self) -> Dependence {
+        v4::log::dependence(&self.0)
+    }
+
     /// Returns the number of commands if this is a batch, without decoding them.
     pub fn batch_len(&self) -> Option<usize> {
         let commands = v4::log::Header::of(&self.0)?.commands;
@@ -150,6 +158,11 @@ impl Proposal {
             })
             .collect()
     }
+}
+
+/// Returns whether a command's [growth](crate::Table::growth) is foreseen only if it is alone.
+fn is_only_sent_alone(Command { action, options, .. }: &Command) -> bool {
+    options.waits || matches!(action, Action::CreateLease { .. } | Action::RevokeLease { .. })
 }
 
 fn exceeds_max_ttl(command: &Command) -> bool {
@@ -243,6 +256,11 @@ mod tests {
             (LogCommand::Expire { leases: vec![1], at: None }, false),
             (LogCommand::Release { lease: 1, entries_max: 1, at: None }, false),
             (lease(TTL_MS_MAX), true),
+            (
+                vec![join(1, None), command(Action::RevokeLease { lease: text("l"), by: None })]
+                    .into(),
+                false,
+            ),
             (lease(u64::MAX), false),
             (vec![join(1, None); BATCH_LEN_MAX].into(), true),
             (vec![join(1, None); BATCH_LEN_MAX + 1].into(), false),

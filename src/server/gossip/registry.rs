@@ -37,7 +37,7 @@ use tokio::time::Instant;
 
 use super::runtime::GossipRuntime;
 use super::watch;
-use crate::limits::{Budget, Growth, TableAdmission, TableLimits, TableUsage, WindowPermit};
+use crate::limits::{Budget, TableAdmission, TableLimits, TableUsage, WindowPermit, growth_of};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream, grants_name, look_up_each,
@@ -427,7 +427,7 @@ impl GossipRegistry {
             if map.bytes() + actions.len() * COMMAND_GROWTH_MAX >= limits.unreserved() {
                 // `reserve` returns a guard for the admitted bytes. It can be dropped, because
                 // `work` adds them to the map under this same lock.
-                let growth = Growth::of(actions, options.by.as_ref(), map);
+                let growth = growth_of(actions, options.by.as_ref(), map);
                 self.admission
                     .reserve(growth, limits, || map.usage())
                     .map_err(CommandFailure::NotApplied)?;

@@ -1,4 +1,5 @@
-//! Estimates how many bytes commands would add to a table, before they are applied.
+//! Estimates how many bytes commands would add to the table of `ap`, before they are applied.
+//! The table of `cp` has more rules, and makes [its own estimate](quorate_table::Table::growth).
 //!
 //! A node has to reject a command that does not fit before it replicates the command (see
 //! `table.rs`), so it cannot simply apply the command and measure. It estimates the growth of each
@@ -13,60 +14,20 @@
 //! | moves an entry to another account | its whole size, in the new account |
 //! | deletes or shrinks something | none |
 
-use std::collections::BTreeMap;
-
-use quorate_api::memory::{SizedTable, TableAccount};
+use quorate_api::memory::{Growth, SizedTable, TableAccount};
 use quorate_api::{Action, CredentialName, Holder, LeaseId, Meta};
 
-/// The bytes by which accounts grow. No account is listed with zero.
-#[derive(Clone, Debug, Default)]
-pub struct Growth(pub(super) BTreeMap<TableAccount, usize>);
-
-impl Growth {
-    /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
-    /// because a delete may fail.
-    ///
-    /// `lease_scope` is the credential to whose leases the client is restricted. It is `None` for
-    /// an admin, who may use any lease.
-    pub fn of<'a, T: SizedTable>(
-        actions: impl IntoIterator<Item = &'a Action>,
-        lease_scope: Option<&CredentialName>,
-        table: &T,
-    ) -> Self {
-        let mut growth = Self::default();
-        for action in actions {
-            if let Some((account, bytes)) = action_growth(action, lease_scope, table)
-                && bytes > 0
-            {
-                *growth.0.entry(account).or_default() += bytes;
-            }
-        }
-        growth
-    }
-
-    pub(super) fn add(&mut self, other: &Self) {
-        for (account, bytes) in &other.0 {
-            *self.0.entry(account.clone()).or_default() += bytes;
-        }
-    }
-
-    /// Takes back a growth that was added before.
-    pub(super) fn subtract(&mut self, other: &Self) {
-        for (account, bytes) in &mut self.0 {
-            let released = other.bytes_of(account);
-            debug_assert!(released <= *bytes, "{account:?} releases {released} of {bytes} bytes");
-            *bytes -= released;
-        }
-        self.0.retain(|_, bytes| *bytes > 0);
-    }
-
-    pub(super) fn bytes_of(&self, account: &TableAccount) -> usize {
-        self.0.get(account).copied().unwrap_or(0)
-    }
-
-    pub(super) fn total(&self) -> usize {
-        self.0.values().sum()
-    }
+/// Returns the growth if all these commands succeed. Deletes among them are not subtracted, because
+/// a delete may fail.
+///
+/// `lease_scope` is the credential to whose leases the client is restricted. It is `None` for an
+/// admin, who may use any lease.
+pub fn growth_of<'a, T: SizedTable>(
+    actions: impl IntoIterator<Item = &'a Action>,
+    lease_scope: Option<&CredentialName>,
+    table: &T,
+) -> Growth {
+    actions.into_iter().filter_map(|action| action_growth(action, lease_scope, table)).collect()
 }
 
 /// Returns the account that a command is charged to, and the bytes that the command adds. Returns
@@ -224,9 +185,12 @@ mod tests {
             (vec![delete, register("a", 10, None), register("b", 10, None)], None, [220, 0]),
         ] {
             let accounts = [TableAccount::Unleased, TableAccount::Leases(Some(team.clone()))];
-            let growing = accounts.into_iter().zip(expected).filter(|(_, bytes)| *bytes > 0);
-            let growth = Growth::of(&actions, client, &FixedTable);
-            assert_eq!(growth.0, BTreeMap::from_iter(growing), "{actions:?}");
+            let growth = growth_of(&actions, client, &FixedTable);
+            assert_eq!(
+                growth,
+                Growth::from_iter(accounts.into_iter().zip(expected)),
+                "{actions:?}"
+            );
         }
     }
 }

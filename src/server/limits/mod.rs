@@ -37,7 +37,7 @@ pub use self::budget::{
 };
 pub use self::connections::{ConnectionTicket, OpenConnections, StreamTicket};
 pub use self::cpu::{ConnectionTurns, CpuJob, CpuScheduler, WorkClass};
-pub use self::growth::Growth;
+pub use self::growth::growth_of;
 pub use self::requests::{Permit, RequestLimits, Resource, Usage};
 pub use self::table::{Reservation, TableAdmission, TableLimits};
 pub use self::tenant::Tenant;

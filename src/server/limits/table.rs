@@ -23,10 +23,8 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_api::memory::{TableAccount, TableUsage};
+use quorate_api::memory::{Growth, TableAccount, TableUsage};
 use quorate_api::{FailureReason, without_reserve};
-
-use super::growth::Growth;
 
 /// [`TableLimits::guaranteed`] is a hundredth of the table's limit.
 const GUARANTEE_DIVISOR: usize = 100;
@@ -168,7 +166,8 @@ impl TableAdmission {
         state.update_ceiling(&usage, limits);
 
         // A batch is rejected as a whole if one of its accounts lacks room.
-        let fits = growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits));
+        let fits =
+            growth.accounts().all(|account| state.may_grow(account, &growth, &usage, limits));
         if !fits {
             return Err(FailureReason::Full);
         }
@@ -301,7 +300,7 @@ mod tests {
                 .parse()
                 .map_or(TableAccount::Unleased, |name| TableAccount::Leases(Some(name)));
             self.admission
-                .reserve(Growth([(account, bytes)].into()), LIMITS, || self.usage.clone())
+                .reserve(Growth::from_iter([(account, bytes)]), LIMITS, || self.usage.clone())
                 .ok()
         }
 

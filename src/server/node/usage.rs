@@ -17,7 +17,6 @@ use quorate_api::{
     PrefixUsage, Query, QueryResult, RegistryUsage,
 };
 use quorate_gossip::{GROUP_BYTES, ReplicatedMap};
-use quorate_table::Table;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -148,7 +147,7 @@ impl PrefixScan<'_> {
 
     fn count_entry(&mut self, Entry { holder, meta, lease, .. }: &Entry) {
         let bytes = match self.registry.mode() {
-            Mode::Cp => Table::entry_bytes(holder, meta, lease.as_ref()),
+            Mode::Cp => quorate_table::entry_bytes(holder, meta.size(), lease.as_ref()),
             Mode::Ap => ReplicatedMap::entry_bytes(holder, meta, lease.as_ref()),
         };
 

@@ -12,33 +12,121 @@
 //! L expires                    web pays nothing
 //! ```
 //!
+//! Nobody can reject an expiry, so it must not make any account grow. If a lease has an heir, its
+//! names therefore count as entries without a lease from the start. The credential pays only for
+//! what the inheritance frees.
+//!
 //! The totals are updated with each change. Snapshots do not store them, because they can be
 //! recomputed from the rest of the table.
 
-use quorate_api::memory::{
-    LeaseLedger, LeaseUsage, SizedTable, TableAccount, TableUsage, text_len,
-};
-use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Name, Page};
+use quorate_api::memory::{LeaseLedger, LeaseUsage, TableUsage};
+use quorate_api::{Change, EndReason, Entry, Holder, LeaseId, Name, Page};
+use serde::{Deserialize, Serialize};
 
+use super::lingering::owner_suffix;
 use super::packed::PackedMap;
-use super::{Lease, Table, Turn, Waiter};
+use super::shared::meta_bytes;
+use super::{Lease, Table, Waiter};
 
-/// The approximate size of each kind of row, without its strings.
-const ENTRY_ROW_BYTES: usize = 24;
+/// The usual size of each kind of row, without its strings.
+const ENTRY_ROW_BYTES: usize = 37;
 /// A binding is the record by which a lease lists one of its entries.
-const BINDING_ROW_BYTES: usize = 36;
-const LEASE_ROW_BYTES: usize = 36;
-const GROUP_ROW_BYTES: usize = 9;
+const BINDING_ROW_BYTES: usize = 42;
+const LEASE_ROW_BYTES: usize = 54;
+const GROUP_ROW_BYTES: usize = 11;
 
 /// The tree's branches and the allocator's rounding add about a quarter to the size of the rows.
 const ROW_BYTES_PER_OVERHEAD_BYTE: usize = 4;
 
-/// The maximum factor by which an encoded command grows when it is stored in the table.
-pub const GROWTH_FACTOR_MAX: usize = 8;
-
 /// Adds the overhead of the tree's branches and of the allocator's rounding to a size of rows.
 pub(super) fn with_overhead(row_bytes: usize) -> usize {
     row_bytes + row_bytes / ROW_BYTES_PER_OVERHEAD_BYTE
+}
+
+/// Returns the estimated bytes of a registration or membership.
+pub fn entry_bytes(holder: &Holder, meta_len: usize, lease: Option<&LeaseId>) -> usize {
+    // Each member is charged for the row of its group, because it may be the only member.
+    let (key_len, other_len) = match holder {
+        Holder::Owner(name, owner) => (name.as_str().len(), owner.as_str().len()),
+        Holder::Member(group, member) => {
+            let group_len = group.as_str().len();
+            (group_len + 1 + member.as_str().len(), GROUP_ROW_BYTES + group_len)
+        }
+    };
+
+    // The lease lists the entry under a second copy of its key.
+    let binding = lease.map_or(0, |id| BINDING_ROW_BYTES + key_len + id.as_str().len());
+    with_overhead(row_bytes(key_len, meta_len) + other_len + binding)
+}
+
+/// Returns the bytes of a name without a lease, whose owner has this length.
+pub(super) fn unleased_name_bytes(name: &Name, meta_len: usize, owner_len: usize) -> usize {
+    with_overhead(row_bytes(name.as_str().len(), meta_len) + owner_len)
+}
+
+fn row_bytes(key_len: usize, meta_len: usize) -> usize {
+    ENTRY_ROW_BYTES + key_len + meta_bytes(meta_len, key_len)
+}
+
+/// The sums over some entries and waiters of one lease. They are the same for any heir, so that a
+/// change of the terms need not read the entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holdings {
+    pub bytes: usize,
+    /// The number of names and waiters.
+    pub names: usize,
+    /// The part of `bytes` that remains when those pass to an heir.
+    pub inherited: usize,
+}
+
+impl Holdings {
+    pub fn of_entry(holder: &Holder, meta_len: usize, lease: &LeaseId) -> Self {
+        let bytes = entry_bytes(holder, meta_len, Some(lease));
+        let Holder::Owner(name, owner) = holder else { return Self { bytes, ..Self::default() } };
+        let inherited = unleased_name_bytes(name, meta_len, owner_suffix(owner, lease).len());
+        Self { bytes, names: 1, inherited }
+    }
+
+    /// Returns the holdings of a waiter. They include those of the entry that it will become, so a
+    /// grant needs no further room. The index of the tickets has a second copy of the owner.
+    pub fn of_waiter(holder: &Holder, meta_len: usize, lease: &LeaseId) -> Self {
+        let Holder::Owner(_, owner) = holder else { unreachable!("only names have queues") };
+        let entry = Self::of_entry(holder, meta_len, lease);
+        Self { bytes: entry.bytes + with_overhead(owner.as_str().len()), ..entry }
+    }
+
+    fn combine(self, other: Self, operation: fn(usize, usize) -> usize) -> Self {
+        Self {
+            bytes: operation(self.bytes, other.bytes),
+            names: operation(self.names, other.names),
+            inherited: operation(self.inherited, other.inherited),
+        }
+    }
+}
+
+/// The bytes of one lease with its holdings, by who pays for them.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LeaseCost {
+    pub own: LeaseUsage,
+    /// The bytes that will pass to the heir.
+    pub inherited: usize,
+    /// The bytes that the heir's name will add to the owners.
+    pub promised: usize,
+}
+
+impl LeaseCost {
+    pub fn of(id_len: usize, lease: &Lease, holdings: Holdings) -> Self {
+        let credential_len = lease.credential.as_ref().map_or(0, |name| name.as_str().len());
+        let (heir_len, inherited) = match lease.heir() {
+            Some(heir) => (heir.as_str().len(), holdings.inherited),
+            None => (0, 0),
+        };
+
+        // The id is stored twice: as the key of the lease, and in the index by number.
+        let row = with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential_len + heir_len);
+        let own = LeaseUsage { leases: 1, bytes: row + holdings.bytes - inherited };
+        Self { own, inherited, promised: holdings.names * with_overhead(heir_len) }
+    }
 }
 
 /// The bytes that are charged for the live leases and their entries.
@@ -50,79 +138,94 @@ pub(super) fn with_overhead(row_bytes: usize) -> usize {
 ///   snapshot would enforce other limits than one that has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Charges {
-    /// The bytes of the entries and waiters, by the number of their lease, unless they are zero.
-    entry_bytes: PackedMap<u64, usize>,
+    /// The holdings by the number of their lease, unless they are empty.
+    holdings: PackedMap<u64, Holdings>,
     /// The number of leases and the bytes of each credential.
     ledger: LeaseLedger,
+    /// The sum of [`LeaseCost::promised`].
+    promised: usize,
 }
 
 impl Charges {
+    pub fn cost(&self, id: &LeaseId, lease: &Lease) -> LeaseCost {
+        LeaseCost::of(
+            id.as_str().len(),
+            lease,
+            self.holdings.get(&lease.number).unwrap_or_default(),
+        )
+    }
+
     /// Charges a credential for a new lease, which has no entries yet.
-    pub fn add_lease(&mut self, id: &LeaseId, credential: &Option<CredentialName>) {
-        let bytes = Table::lease_bytes(Some(id), credential.as_ref());
-        self.ledger.replace(credential, LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
+    pub fn add_lease(&mut self, id: &LeaseId, lease: &Lease) {
+        let cost = LeaseCost::of(id.as_str().len(), lease, Holdings::default());
+        self.book(lease, LeaseCost::default(), cost);
+    }
+
+    /// Moves the charges of a lease whose terms have changed.
+    pub fn change_terms(&mut self, id: &LeaseId, old: &Lease, new: &Lease) {
+        self.book(new, self.cost(id, old), self.cost(id, new));
     }
 
     /// Removes the charge for a lease and its entries, even if later log commands release the
     /// entries.
-    pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
-        let entry_bytes = self.entry_bytes.remove(&number).unwrap_or(0);
-        let bytes = Table::lease_bytes(Some(id), credential.as_ref()) + entry_bytes;
-        self.ledger.replace(credential, LeaseUsage { leases: 1, bytes }, LeaseUsage::default());
+    pub fn remove_lease(&mut self, id: &LeaseId, lease: &Lease) {
+        let holdings = self.holdings.remove(&lease.number).unwrap_or_default();
+        self.book(lease, LeaseCost::of(id.as_str().len(), lease, holdings), LeaseCost::default());
     }
 
-    /// Applies `adjust` to the bytes of a lease's entries, and charges the difference to the
-    /// lease's credential.
-    fn adjust_entry_bytes(
+    /// Adds a part to the holdings of a lease, or subtracts it.
+    fn adjust(
         &mut self,
-        number: u64,
-        credential: &Option<CredentialName>,
-        adjust: impl Fn(usize) -> usize,
+        id: &LeaseId,
+        lease: &Lease,
+        part: Holdings,
+        operation: fn(usize, usize) -> usize,
     ) {
-        let old = self.entry_bytes.get(&number).unwrap_or(0);
-        let new = adjust(old);
+        let old = self.holdings.get(&lease.number).unwrap_or_default();
+        let new = old.combine(part, operation);
 
         // Zero is never stored, so that equal tables have equal charges whatever their history.
-        if new == 0 {
-            self.entry_bytes.remove(&number);
+        if new.bytes == 0 {
+            self.holdings.remove(&lease.number);
         } else {
-            self.entry_bytes.insert(&number, &new);
+            self.holdings.insert(&lease.number, &new);
         }
 
-        self.ledger.replace(
-            credential,
-            LeaseUsage { leases: 0, bytes: old },
-            LeaseUsage { leases: 0, bytes: new },
-        );
+        let [old, new] = [old, new].map(|it| LeaseCost::of(id.as_str().len(), lease, it));
+        self.book(lease, old, new);
+    }
+
+    fn book(&mut self, lease: &Lease, old: LeaseCost, new: LeaseCost) {
+        self.ledger.replace(&lease.credential, old.own, new.own);
+        self.promised = self.promised + new.promised - old.promised;
     }
 }
 
-fn size_of_entry(entry: &Entry) -> usize {
-    Table::entry_bytes(&entry.holder, &entry.meta, entry.lease.as_ref())
-}
-
-/// A waiter costs as much as the entry that it will become, so a grant needs no further room.
-fn size_of_waiter(name: &Name, waiter: &Waiter) -> usize {
+fn holdings_of_waiter(name: &Name, waiter: &Waiter) -> Holdings {
     let holder = Holder::Owner(name.clone(), waiter.owner.clone());
-    Table::entry_bytes(&holder, &waiter.meta, Some(&waiter.lease))
+    Holdings::of_waiter(&holder, waiter.meta.size(), &waiter.lease)
 }
 
 impl Table {
-    /// Applies `adjust` to the charge of a waiter's lease, and to the waiter's size.
+    /// Adds a waiter to the charges of its lease, or subtracts it.
     pub(super) fn charge_waiter(
         &mut self,
         name: &Name,
         waiter: &Waiter,
-        adjust: fn(usize, usize) -> usize,
+        operation: fn(usize, usize) -> usize,
     ) {
         let lease = self.leases.get(&waiter.lease).expect("a waiter's lease is live");
-        let adjust = |bytes| adjust(bytes, size_of_waiter(name, waiter));
-        self.charges.adjust_entry_bytes(lease.number, &lease.credential, adjust);
+        self.charges.adjust(&waiter.lease, &lease, holdings_of_waiter(name, waiter), operation);
+    }
+
+    /// Returns the size of the table with the growth that it has promised to heirs.
+    pub fn charged_bytes(&self) -> usize {
+        self.bytes() + self.charges.promised
     }
 
     /// Returns the size of the table, and the share of each credential.
     pub fn usage(&self) -> TableUsage {
-        TableUsage { bytes: self.bytes(), garbage: 0, leases: self.charges.ledger.clone() }
+        TableUsage { bytes: self.charged_bytes(), garbage: 0, leases: self.charges.ledger.clone() }
     }
 
     /// Brings the charges up to date with a change that has just been made.
@@ -142,116 +245,49 @@ impl Table {
 
         // The old and the new entry may have different leases, and so different credentials.
         if let Some(old) = old {
-            self.adjust_lease_charge(old, |bytes| bytes - size_of_entry(old));
+            self.charge_entry(old, usize::strict_sub);
         }
         if let Some(new) = new {
-            self.adjust_lease_charge(new, |bytes| bytes + size_of_entry(new));
+            self.charge_entry(new, usize::strict_add);
         }
     }
 
-    /// Applies `adjust` to the bytes that are charged to an entry's lease, if it has a live one.
-    fn adjust_lease_charge(&mut self, entry: &Entry, adjust: impl Fn(usize) -> usize) {
+    /// Adds an entry to the charges of its lease, or subtracts it, if it has a live one.
+    fn charge_entry(&mut self, entry: &Entry, operation: fn(usize, usize) -> usize) {
         if let Some(id) = &entry.lease
             && let Some(lease) = self.leases.get(id)
         {
-            self.charges.adjust_entry_bytes(lease.number, &lease.credential, adjust);
+            let part = Holdings::of_entry(&entry.holder, entry.meta.size(), id);
+            self.charges.adjust(id, &lease, part, operation);
         }
     }
 
     /// Computes the charges from the leases and their entries. The table need not be valid.
     pub(super) fn recompute_charges(&self) -> Charges {
         let mut charges = Charges::default();
-        for (id, Lease { number, credential, .. }) in self.leases.page(&Page::default()) {
-            charges.add_lease(&id, &credential);
+        for (id, lease) in self.leases.page(&Page::default()) {
+            charges.add_lease(&id, &lease);
 
             // In a damaged table, many leases may have the same number and the same entries.
             // Those entries are counted only for the lease that the number refers to.
-            if self.leases.id(number) == Some(id) {
-                let entries =
-                    self.leases.keys(number, None).filter_map(|key| self.entry_by_key(&key));
-                let bytes = entries.map(|entry| size_of_entry(&entry)).sum();
-                charges.adjust_entry_bytes(number, &credential, |_| bytes);
+            if self.leases.id(lease.number).as_ref() == Some(&id) {
+                let keys = self.leases.keys(lease.number, None);
+                let entries = keys.filter_map(|key| self.entry_by_key(&key));
+                let sum = entries.fold(Holdings::default(), |sum, Entry { holder, meta, .. }| {
+                    sum.combine(Holdings::of_entry(&holder, meta.size(), &id), usize::strict_add)
+                });
+                charges.adjust(&id, &lease, sum, usize::strict_add);
             }
         }
 
         for ((name, _), waiter) in self.queues.waiters.iter() {
-            let Some(lease) = self.leases.get(&waiter.lease) else { continue };
-            let add = |bytes| bytes + size_of_waiter(&name, &waiter);
-            charges.adjust_entry_bytes(lease.number, &lease.credential, add);
+            if let Some(lease) = self.leases.get(&waiter.lease)
+                && self.leases.id(lease.number).as_ref() == Some(&waiter.lease)
+            {
+                let part = holdings_of_waiter(&name, &waiter);
+                charges.adjust(&waiter.lease, &lease, part, usize::strict_add);
+            }
         }
         charges
-    }
-}
-
-impl SizedTable for Table {
-    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
-        // Each member is charged for the row of its group, because it may be the only member.
-        let (key_len, group_row) = match holder {
-            Holder::Owner(name, _) => (name.as_str().len(), 0),
-            Holder::Member(group, member) => (
-                group.as_str().len() + member.as_str().len(),
-                GROUP_ROW_BYTES + group.as_str().len(),
-            ),
-        };
-
-        // The lease lists the entry under a second copy of its key.
-        let binding = lease.map_or(0, |_| BINDING_ROW_BYTES + key_len);
-        with_overhead(ENTRY_ROW_BYTES + text_len(holder, meta, lease) + binding + group_row)
-    }
-
-    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
-        let id_len = lease.map_or(0, |lease| lease.as_str().len());
-        let credential_len = credential.map_or(0, |name| name.as_str().len());
-
-        // The id is stored twice: as the key of the lease, and in the index by number.
-        with_overhead(LEASE_ROW_BYTES + 2 * id_len + credential_len)
-    }
-
-    /// Returns 0, because `entry_bytes` already includes the row of the group.
-    fn new_group_bytes(&self, _: &Holder) -> usize {
-        0
-    }
-
-    fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
-        self.entry_of(holder)
-    }
-
-    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
-        Some(TableAccount::Leases(self.leases.get(lease)?.credential))
-    }
-}
-
-/// The table, for estimating the growth by a registration that waits under a lease. It does not
-/// replace the entry of another owner, but only its own entry, or its own place in the queue.
-pub struct WaiterSizes<'a>(pub &'a Table, pub &'a LeaseId);
-
-impl SizedTable for WaiterSizes<'_> {
-    fn entry_bytes(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
-        Table::entry_bytes(holder, meta, lease)
-    }
-
-    fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize {
-        Table::lease_bytes(lease, credential)
-    }
-
-    fn new_group_bytes(&self, holder: &Holder) -> usize {
-        self.0.new_group_bytes(holder)
-    }
-
-    fn replaced_entry(&self, holder: &Holder) -> Option<Entry> {
-        let Self(table, lease) = *self;
-        let Holder::Owner(name, owner) = holder else { return None };
-        match table.turn(name, owner, lease) {
-            Turn::Granted(entry) => Some(entry),
-            Turn::Queued { meta, .. } => {
-                let holder = holder.clone();
-                Some(Entry { holder, meta, lease: Some(lease.clone()), ..table.name(name)? })
-            }
-            Turn::Absent => None,
-        }
-    }
-
-    fn live_lease_account(&self, lease: &LeaseId) -> Option<TableAccount> {
-        self.0.live_lease_account(lease)
     }
 }

@@ -11,6 +11,7 @@
 use quorate_api::{
     Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
 };
+use serde::{Deserialize, Serialize};
 
 use super::leases::Key;
 use super::packed::{PackedMap, group_prefix};
@@ -23,18 +24,30 @@ pub(super) struct Groups {
     pub members: SharingMap<(Group, Member), Grant>,
     /// The number of members of each group, so that a list of groups need not read the members. It
     /// is counted again when a snapshot is decoded.
-    pub sizes: PackedMap<Group, u64>,
-    /// The number of hidden members among them, for each group that has any.
-    pub hidden_sizes: PackedMap<Group, u64>,
+    pub sizes: PackedMap<Group, GroupSize>,
+}
+
+/// The members of one group. Hiding a member adds no row, because an expiry may do that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GroupSize {
+    pub shown: u64,
+    pub hidden: u64,
+}
+
+impl GroupSize {
+    /// Returns the count that includes this member.
+    pub fn count_of(&mut self, grant: &Grant) -> &mut u64 {
+        if grant.state == GrantState::Shown { &mut self.shown } else { &mut self.hidden }
+    }
 }
 
 impl Groups {
     pub fn bytes(&self) -> usize {
-        self.members.bytes() + self.sizes.bytes() + self.hidden_sizes.bytes()
+        self.members.bytes() + self.sizes.bytes()
     }
 
     /// Returns the groups and their member counts, starting at a page's cursor.
-    pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, u64)> {
+    pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, GroupSize)> {
         self.sizes.page(&[], page)
     }
 
@@ -59,34 +72,30 @@ impl Groups {
     /// Adds or replaces a membership. The first member creates the group.
     pub fn insert(&mut self, group: &Group, member: &Member, grant: &Grant) {
         let previous = self.members.insert(&(group.clone(), member.clone()), grant.clone());
-        if previous.is_none() {
-            count(&mut self.sizes, group, 1);
-        }
-
-        let was_hidden = previous.is_some_and(|previous| previous.state != GrantState::Shown);
-        let is_hidden = grant.state != GrantState::Shown;
-        if was_hidden != is_hidden {
-            count(&mut self.hidden_sizes, group, if is_hidden { 1 } else { -1 });
+        if previous.as_ref().is_none_or(|previous| previous.state != grant.state) {
+            self.count(group, previous.as_ref(), Some(grant));
         }
     }
 
     /// Removes a membership. The group disappears with its last member.
     fn remove(&mut self, group: &Group, member: &Member) -> Option<Grant> {
         let grant = self.members.remove(&(group.clone(), member.clone()))?;
-        count(&mut self.sizes, group, -1);
-        if grant.state != GrantState::Shown {
-            count(&mut self.hidden_sizes, group, -1);
-        }
+        self.count(group, Some(&grant), None);
         Some(grant)
     }
-}
 
-/// Changes the size of a group. A size of zero has no row.
-pub(super) fn count(sizes: &mut PackedMap<Group, u64>, group: &Group, change: i64) {
-    match sizes.get(group).unwrap_or(0).saturating_add_signed(change) {
-        0 => sizes.remove(group),
-        size => sizes.insert(group, &size),
-    };
+    /// Updates the size of a group in which `new` has replaced `old`. An empty group has no row.
+    fn count(&mut self, group: &Group, old: Option<&Grant>, new: Option<&Grant>) {
+        let mut size = self.sizes.get(group).unwrap_or_default();
+        old.into_iter().for_each(|old| *size.count_of(old) -= 1);
+        new.into_iter().for_each(|new| *size.count_of(new) += 1);
+
+        if size == GroupSize::default() {
+            self.sizes.remove(group);
+        } else {
+            self.sizes.insert(group, &size);
+        }
+    }
 }
 
 impl Table {

@@ -22,7 +22,7 @@ use quorate_api::{
     Token, UnixMillis,
 };
 
-use super::leases::{EndingLeases, Key, LINGER_TIMER, LeaseEnd, LeaseFacts};
+use super::leases::{EndingLeases, Key, LINGER_TIMER, Lease, LeaseEnd, LeaseFacts};
 use super::{Events, LeaseEvent, Table};
 use crate::command::EXPIRE_RELEASES_MAX;
 
@@ -65,8 +65,9 @@ impl Table {
 
         // No entry changes, but the lease takes a revision, which becomes its number.
         let number = self.revision + 1;
-        self.leases.create(lease.clone(), number, ttl_ms, credential.cloned());
-        self.charges.add_lease(&lease, &credential.cloned());
+        let new = Lease::new(number, ttl_ms, credential.cloned());
+        self.leases.create(&lease, &new);
+        self.charges.add_lease(&lease, &new);
         events.leases.push(LeaseEvent::Began { number, ttl_ms });
         self.add_revision(Vec::new(), events);
         Outcome::LeaseCreated { lease, ttl_ms }
@@ -162,7 +163,7 @@ impl Table {
         events: &mut Events,
     ) -> Vec<Change> {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
-        self.charges.remove_lease(number, &lease, &ended.credential);
+        self.charges.remove_lease(&lease, &ended);
         self.queues.remove_lease(number, events);
         events.leases.push(LeaseEvent::Ended { number: ended.facts().number });
 

@@ -21,8 +21,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    CredentialName, EndReason, Group, LINGERING_ENTRIES_MAX, LeaseEpoch, LeaseId, LeaseInfo,
-    LeaseTerms, Member, Name, Page, Rejection, Token, TokenDigest,
+    CredentialName, EndReason, Group, Holder, LINGERING_ENTRIES_MAX, LeaseEpoch, LeaseId,
+    LeaseInfo, LeaseTerms, Member, Name, Owner, Page, Rejection, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +102,10 @@ impl Lease {
         }
     }
 
+    pub fn heir(&self) -> Option<&Owner> {
+        self.terms.as_ref()?.heir.as_ref()
+    }
+
     pub fn info(&self, id: &LeaseId) -> LeaseInfo {
         LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
     }
@@ -118,6 +122,15 @@ impl Lease {
 pub enum Key {
     Name(Name),
     Member(Group, Member),
+}
+
+impl Key {
+    pub fn of(holder: &Holder) -> Self {
+        match holder {
+            Holder::Owner(name, _) => Self::Name(name.clone()),
+            Holder::Member(group, member) => Self::Member(group.clone(), member.clone()),
+        }
+    }
 }
 
 /// The byte that tells the kinds of an encoded [`Key`] apart, in the order of its variants.
@@ -387,21 +400,15 @@ impl Leases {
     }
 
     /// Adds a lease without entries. No live lease may have its id.
-    pub fn create(
-        &mut self,
-        id: LeaseId,
-        number: u64,
-        ttl_ms: u64,
-        credential: Option<CredentialName>,
-    ) {
+    pub fn create(&mut self, id: &LeaseId, lease: &Lease) {
         // The id of an ended lease can be used again, and a lease is never both live and ended.
-        if let Some(ended_revision) = self.ended.remove(&id) {
+        if let Some(ended_revision) = self.ended.remove(id) {
             self.ended_at.remove(&ended_revision);
         }
 
-        self.ids.insert(&number, &id);
-        self.live.insert(&id, &Lease::new(number, ttl_ms, credential));
-        debug_assert_eq!(self.ids.len(), self.live.len(), "id {id} or number {number} was in use");
+        self.ids.insert(&lease.number, id);
+        self.live.insert(id, lease);
+        debug_assert_eq!(self.ids.len(), self.live.len(), "{id} or its number was in use");
     }
 
     /// Removes a live lease, but not its entries, and remembers that it ended at revision `at`.
@@ -551,7 +558,7 @@ mod tests {
         assert_eq!(leases.check(3), Ok(()));
         assert!(leases.check(1).is_err());
 
-        leases.create("live".parse().unwrap(), 2, 1_000, None);
+        leases.create(&"live".parse().unwrap(), &Lease::new(2, 1_000, None));
         assert!(leases.check(3).is_err());
     }
 }

@@ -38,7 +38,9 @@ impl Table {
         if lease.entries > LINGERING_ENTRIES_MAX {
             return Outcome::Rejected(Rejection::LeaseFull);
         }
-        self.leases.live.insert(id, &Lease { terms: Some(terms.clone()), ..lease });
+        let new = Lease { terms: Some(terms.clone()), ..lease.clone() };
+        self.leases.live.insert(id, &new);
+        self.charges.change_terms(id, &lease, &new);
         outcome
     }
 
@@ -131,6 +133,10 @@ impl Table {
 
 /// Replaces the lease's id at the beginning of an owner with the heir, or else the whole owner.
 fn inherited_owner(owner: &Owner, lease: &LeaseId, heir: &Owner) -> Owner {
-    let rest = owner.as_str().strip_prefix(lease.as_str()).unwrap_or_default();
-    format!("{heir}{rest}").parse().unwrap_or_else(|_| heir.clone())
+    format!("{heir}{}", owner_suffix(owner, lease)).parse().unwrap_or_else(|_| heir.clone())
+}
+
+/// Returns the part of an owner that stays when its name passes to the heir of this lease.
+pub(super) fn owner_suffix<'a>(owner: &'a Owner, lease: &LeaseId) -> &'a str {
+    owner.as_str().strip_prefix(lease.as_str()).unwrap_or_default()
 }

@@ -24,13 +24,14 @@
 //! - [`queues`]: waiting for a name
 //! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`history`]: who has held a name, and why that ended
-//! - [`charges`]: how much memory each credential uses
+//! - [`charges`], [`growth`]: how much memory each credential uses, and a write can add
 //! - [`queries`]: read-only queries
 //! - [`sections`]: the table as plain rows, for snapshots
 //! - [`shared`], [`packed`], [`rows`]: the maps that hold all this, whose clones are O(1)
 
 mod charges;
 mod groups;
+mod growth;
 mod guards;
 mod history;
 mod lease_commands;
@@ -65,7 +66,8 @@ use shared::{HasMeta, SharingMap};
 use crate::command::{Command, CommandResult, LogCommand, Write};
 use crate::credentials::ClusterCredentials;
 
-pub use charges::{GROWTH_FACTOR_MAX, WaiterSizes};
+pub use charges::entry_bytes;
+pub use growth::GROWTH_FACTOR_MAX;
 pub use history::EndRecord;
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
 pub use lingering::is_linger_timer;
@@ -553,7 +555,7 @@ impl Table {
         self.check_queues()?;
         self.check_history()?;
 
-        if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
+        if self.groups.sizes(&Page::default()).any(|(_, size)| size.shown + size.hidden == 0) {
             return Err("a group has no members");
         }
         Ok(())

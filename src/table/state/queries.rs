@@ -103,9 +103,9 @@ impl Table {
             let count = if !self.ending().is_empty() {
                 self.count_listed(&group, hidden)
             } else if hidden {
-                size
+                size.shown + size.hidden
             } else {
-                size - self.groups.hidden_sizes.get(&group).unwrap_or(0)
+                size.shown
             };
             if count == 0 {
                 return (group, None);

@@ -244,9 +244,8 @@ impl Table {
 
     /// Grants a name to its first waiter, if it is free.
     fn serve_queue(&mut self, name: &Name, at: Option<UnixMillis>, events: &mut Events) {
-        let first = self.queues.waiters.first_after(&(name.clone(), 0));
-        let Some(((first_name, ticket), _)) = first else { return };
-        if first_name != *name || self.name(name).is_some() {
+        let Some(ticket) = self.first_ticket(name) else { return };
+        if self.name(name).is_some() {
             return;
         }
 
@@ -270,6 +269,11 @@ impl Table {
 impl Table {
     pub fn waiters_len(&self) -> u64 {
         self.queues.waiters.len() as u64
+    }
+
+    pub(super) fn first_ticket(&self, name: &Name) -> Option<u64> {
+        let ((first_name, ticket), _) = self.queues.waiters.first_after(&(name.clone(), 0))?;
+        (first_name == *name).then_some(ticket)
     }
 
     fn ticket(&self, name: &Name, owner: &Owner, lease: &LeaseId) -> Option<u64> {

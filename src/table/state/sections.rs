@@ -9,13 +9,13 @@ use std::io;
 use quorate_api::{Group, LeaseId, Member, Name, NodeId, Owner};
 
 use super::charges::Charges;
-use super::groups::{Groups, count};
+use super::groups::{GroupSize, Groups};
 use super::history::{EndRecord, History};
 use super::leases::{EndingLeases, Key, Lease, LeaseEnd, Leases};
-use super::packed::{PackedBuilder, PackedMap};
+use super::packed::PackedBuilder;
 use super::queues::{Queues, Waiter};
 use super::shared::SharingBuilder;
-use super::{Grant, GrantState, Table};
+use super::{Grant, Table};
 use crate::credentials::ClusterCredentials;
 
 /// Nodes that were removed from the cluster. Their ids are never used again (protocol C12).
@@ -139,10 +139,9 @@ impl Table {
 pub struct TableBuilder {
     names: SharingBuilder<Name, (Owner, Grant)>,
     members: SharingBuilder<(Group, Member), Grant>,
-    group_sizes: PackedBuilder<Group, u64>,
-    hidden_sizes: PackedMap<Group, u64>,
+    group_sizes: PackedBuilder<Group, GroupSize>,
     /// The group of the latest member, and its size so far.
-    last_group: Option<(Group, u64)>,
+    last_group: Option<(Group, GroupSize)>,
     leases: PackedBuilder<LeaseId, Lease>,
     lease_ids: PackedBuilder<u64, LeaseId>,
     bindings: PackedBuilder<(u64, Option<Key>), ()>,
@@ -160,10 +159,7 @@ impl TableBuilder {
         let is_in_order = match row {
             Row::Name(name, owner, grant) => self.names.push(&name, (owner, grant)),
             Row::Member(group, member, grant) => {
-                self.count_member(&group)?;
-                if grant.state != GrantState::Shown {
-                    count(&mut self.hidden_sizes, &group, 1);
-                }
+                *self.size_of(&group)?.count_of(&grant) += 1;
                 self.members.push(&(group, member), grant)
             }
             Row::Lease(id, lease) => self.leases.push(&id, &lease),
@@ -179,20 +175,17 @@ impl TableBuilder {
         if is_in_order { Ok(()) } else { Err(io::Error::other("a row is out of order")) }
     }
 
-    fn count_member(&mut self, group: &Group) -> io::Result<()> {
-        match &mut self.last_group {
-            Some((last, size)) if last == group => *size += 1,
+    /// Returns the size of a member's group so far.
+    fn size_of(&mut self, group: &Group) -> io::Result<&mut GroupSize> {
+        if self.last_group.as_ref().is_none_or(|(last, _)| last != group) {
             // A zero byte separates the group from the member in a key. With one in its name, this
             // group's members would be read back as those of another group.
-            _ if group.as_str().contains('\0') => {
+            if group.as_str().contains('\0') {
                 return Err(io::Error::other("a group has a zero byte"));
             }
-            _ => {
-                self.end_group();
-                self.last_group = Some((group.clone(), 1));
-            }
+            self.end_group();
         }
-        Ok(())
+        Ok(&mut self.last_group.get_or_insert_with(|| (group.clone(), GroupSize::default())).1)
     }
 
     /// Records the size of the latest group. The groups are in order if their members are.
@@ -216,11 +209,7 @@ impl TableBuilder {
         let table = Table {
             revision,
             names: self.names.finish(),
-            groups: Groups {
-                members: self.members.finish(),
-                sizes: self.group_sizes.finish(),
-                hidden_sizes: self.hidden_sizes,
-            },
+            groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
             queues: Queues::new(self.waiters.finish(), &leases),
             history: History::new(self.history.finish()),
             leases,

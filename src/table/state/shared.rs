@@ -19,13 +19,9 @@ const SHARING_BYTES: usize = 96;
 /// The text that stands for shared metadata in its row. Real metadata is an object.
 const MARKER: &str = "*";
 
-/// Returns the bytes that a map needs for the metadata of a key with this length.
-pub fn meta_bytes(meta: &Meta, key_len: usize) -> usize {
-    meta.size() + if is_shared(meta) { SHARING_BYTES + key_len } else { 0 }
-}
-
-fn is_shared(meta: &Meta) -> bool {
-    meta.size() > INLINE_LEN_MAX
+/// Returns the bytes that a map needs for metadata and a key with these lengths, beside the key.
+pub fn meta_bytes(meta_len: usize, key_len: usize) -> usize {
+    meta_len + if meta_len > INLINE_LEN_MAX { SHARING_BYTES + key_len } else { 0 }
 }
 
 /// A value of a [`SharingMap`].
@@ -49,9 +45,9 @@ struct SharedMetas<K: Ord> {
 impl<K: PackedKey + Ord + Clone> SharedMetas<K> {
     /// Takes over the metadata of a value if it is long, and leaves the marker in its place.
     fn detach(&mut self, key: &K, value: &mut impl HasMeta) {
-        if is_shared(value.meta_mut()) {
+        if value.meta_mut().size() > INLINE_LEN_MAX {
             let meta = std::mem::replace(value.meta_mut(), Meta::committed(MARKER));
-            self.bytes += meta_bytes(&meta, key.to_bytes().len());
+            self.bytes += meta_bytes(meta.size(), key.to_bytes().len());
             self.metas.insert(key.clone(), meta);
         }
     }
@@ -69,7 +65,7 @@ impl<K: PackedKey + Ord + Clone> SharedMetas<K> {
         // Look first, because a removal copies the shared nodes on its way down.
         let meta = self.metas.get(key)?.clone();
         self.metas.remove(key);
-        self.bytes -= meta_bytes(&meta, key.to_bytes().len());
+        self.bytes -= meta_bytes(meta.size(), key.to_bytes().len());
         Some(meta)
     }
 }

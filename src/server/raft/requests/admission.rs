@@ -17,15 +17,15 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, FailureReason};
-use quorate_table::{GROWTH_FACTOR_MAX, LOG_COMMAND_LEN_MAX, Proposal, WaiterSizes};
+use quorate_table::{Dependence, GROWTH_FACTOR_MAX, LOG_COMMAND_LEN_MAX, Proposal};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 use super::forward::{ForwardRequest, NOT_LEADER};
 use super::quorum_disks::QuorumDisks;
 use crate::limits::{
-    BACKLOG_BYTES_MAX, Backlog, Budget, Growth, ProposalPermit, Reservation, TableAdmission,
-    TableLimits, TableUsage,
+    BACKLOG_BYTES_MAX, Backlog, Budget, ProposalPermit, Reservation, TableAdmission, TableLimits,
+    TableUsage,
 };
 use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::raft::election::leadership::Leadership;
@@ -118,12 +118,21 @@ impl CommandAdmission {
     ) -> Result<ProposalPermit, CommandFailure> {
         check_version(&self.raft, proposal)?;
 
+        // A write that must be alone takes the whole backlog. It queues as a large one, so that a
+        // small command waits behind at most one of them.
+        let dependence = proposal.dependence();
+        let (bytes, is_large) = if self.must_be_alone(dependence) {
+            (BACKLOG_BYTES_MAX, true)
+        } else {
+            (proposal.bytes().len() + ENTRY_OVERHEAD_BYTES, proposal.is_large())
+        };
+
         // Usually there is space everywhere, and the command does not wait.
-        let table_space = self.reserve_table_space(proposal)?;
-        let bytes = proposal.bytes().len() + ENTRY_OVERHEAD_BYTES;
-        match self.backlog.try_reserve(bytes, proposal.is_large()) {
+        let permit = self.backlog.try_reserve(bytes, is_large);
+        let table_space = self.reserve_table_space(proposal, dependence)?;
+        match permit {
             Some(permit) if self.disks.own().may_append() => return Ok((permit, table_space)),
-            Some(_) | None => drop(table_space),
+            permit => drop((permit, table_space)),
         }
 
         // The backlog is full, or the log has to be purged first. The command waits for up to half
@@ -131,7 +140,7 @@ impl CommandAdmission {
         let (_, term) = self.leadership.current();
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
         let backlog_space = async {
-            let permit = self.backlog.reserve(bytes, proposal.is_large()).await;
+            let permit = self.backlog.reserve(bytes, is_large).await;
             self.disks.own().wait_to_append().await;
             permit
         };
@@ -148,8 +157,23 @@ impl CommandAdmission {
         let permit = waiting.await;
 
         // The table may have grown meanwhile, or a disk may have filled up.
-        let table_space = self.reserve_table_space(proposal)?;
+        let table_space = self.reserve_table_space(proposal, dependence)?;
         Ok((permit?, table_space))
+    }
+
+    /// Returns whether a write has to be the only one in flight, because the others could change
+    /// the data from which its growth is foreseen (protocol M2).
+    fn must_be_alone(&self, dependence: Dependence) -> bool {
+        match dependence {
+            Dependence::None => false,
+            // Below their limit, a race adds to the entries without a lease only what another
+            // account has been granted. At the limit, a client could repeat that race forever.
+            Dependence::Moves => {
+                let limits = self.table_limits(self.disks.capacity_for_admission());
+                self.view.now().table.usage().unleased() >= limits.unreserved()
+            }
+            Dependence::Copies => true,
+        }
     }
 
     /// Sets aside the space by which a log command may grow the table, or rejects the command if it
@@ -161,6 +185,7 @@ impl CommandAdmission {
     fn reserve_table_space(
         &self,
         proposal: &Proposal,
+        dependence: Dependence,
     ) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
         let capacity = self.disks.capacity_for_admission();
@@ -169,26 +194,21 @@ impl CommandAdmission {
         // Only the last fifth of the table is rationed. If even a whole backlog of commands could
         // not grow the table that far, there is no need to decode this one.
         let backlog_growth_max = GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX;
-        if table.bytes() + backlog_growth_max < limits.unreserved() {
+        let is_far_from_full = table.charged_bytes() + backlog_growth_max < limits.unreserved();
+        if is_far_from_full && dependence == Dependence::None {
             return Ok(None);
         }
 
         let log_command = proposal.decode().map_err(rejected)?;
-        let actions = log_command.commands().map(|command| &command.action);
+        let mut actions = log_command.commands().map(|command| &command.action);
         let table_space = match capacity {
             // Deleting is how clients free space on a nearly full disk.
-            DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
+            DiskCapacity::Deletes if actions.all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
                 // A proposal has one write until it is merged.
-                let write = log_command.writes().first();
-                let by = write.and_then(|write| write.by.as_ref());
-                let growth = match actions.clone().find_map(Action::lease_bound_to) {
-                    Some(lease) if log_command.commands().any(|it| it.options.waits) => {
-                        Growth::of(actions, by, &WaiterSizes(table, lease))
-                    }
-                    _ => Growth::of(actions, by, table),
-                };
+                let growth =
+                    log_command.writes().first().map(|it| table.growth(it)).unwrap_or_default();
                 self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };

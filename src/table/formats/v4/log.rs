@@ -17,7 +17,7 @@ use super::credentials::EditRecord;
 use super::{
     TermsRecord, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
 };
-use crate::command::{ActionOptions, Author, Command, LogCommand, VERSION_MAX, Write};
+use crate::command::{ActionOptions, Author, Command, Dependence, LogCommand, VERSION_MAX, Write};
 use crate::formats::Damage;
 
 /// The first byte of a log command.
@@ -362,6 +362,35 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
 fn author_of(credential: &str) -> Result<Author, Damage> {
     let credential = if credential.is_empty() { None } else { Some(text(credential)?) };
     Ok(Author { credential })
+}
+
+/// The fields of a write that let it grow the table by more than its own size.
+#[derive(Decode)]
+#[cbor(flat)]
+enum OptionsRecord<'a> {
+    #[n(0)]
+    Write {
+        #[n(5)]
+        keeps_metadata: Option<bool>,
+        #[n(6)]
+        waits: Option<bool>,
+        #[b(10)]
+        terms: Option<TermsRecord<'a>>,
+    },
+}
+
+/// Returns how the first write of a log command depends on the table, without decoding its commands.
+pub fn dependence(bytes: &[u8]) -> Dependence {
+    let Ok(OptionsRecord::Write { keeps_metadata, waits, terms }) =
+        minicbor::decode(bytes.get(HEADER_LEN..).unwrap_or_default())
+    else {
+        return Dependence::None;
+    };
+    match (keeps_metadata, waits, terms) {
+        (Some(true), Some(true), _) => Dependence::Copies,
+        (Some(true), ..) | (.., Some(_)) => Dependence::Moves,
+        _ => Dependence::None,
+    }
 }
 
 /// Returns whether both are single commands of the same version.

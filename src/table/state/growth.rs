@@ -1,0 +1,186 @@
+//! Foresees by how much a write can grow each account, now or in later log entries (protocol M2).
+//!
+//! The leader has to reject a write that does not fit before it replicates the write. It cannot try
+//! the write out, because an expiry may come first and turn a rejection into a grant. So every
+//! command is assumed to succeed, and a delete to fail:
+//!
+//! | command | growth |
+//! |---|---|
+//! | creates an entry, a waiter or a lease | its [charges](super::charges) |
+//! | overwrites an entry of 120 bytes with one of 125 | 5 bytes |
+//! | moves an entry to another account | its whole size, in the new account |
+//! | keeps metadata | as if it had sent that metadata |
+//! | gives a lease an heir, or takes it away | its names, in their new account |
+
+use std::collections::BTreeMap;
+
+use quorate_api::memory::{Growth, TableAccount};
+use quorate_api::{
+    Action, Condition, CredentialName, Entry, Holder, ID_LEN_MAX, LARGE_META_LEN_MAX, LeaseId, Meta,
+};
+
+use super::charges::{Holdings, LeaseCost, entry_bytes, unleased_name_bytes};
+use super::leases::Key;
+use super::lingering::owner_suffix;
+use super::{Lease, Table, Turn};
+use crate::command::{Command, Write};
+
+/// The maximum factor by which an encoded command grows the table, unless it keeps metadata or sets
+/// terms.
+pub const GROWTH_FACTOR_MAX: usize = 8;
+
+/// What the earlier commands of a batch that keeps metadata may have made of one entry.
+#[derive(Default)]
+struct KeptEntry {
+    meta_len: usize,
+    charged: Growth,
+}
+
+impl Table {
+    /// Returns the most by which a write can grow each account, if no other write comes first.
+    pub fn growth(&self, write: &Write) -> Growth {
+        let mut growth = Growth::default();
+        let mut kept = BTreeMap::<Key, KeptEntry>::new();
+        for command in &write.commands {
+            let holder = match &command.action {
+                Action::Register { name, owner, .. } => Holder::Owner(name.clone(), owner.clone()),
+                Action::Join { group, member, .. } => Holder::Member(group.clone(), member.clone()),
+                Action::CreateLease { lease, ttl_ms, credential } => {
+                    let new = Lease::new(0, *ttl_ms, credential.clone());
+                    growth.add(&self.lease_growth(lease.as_ref(), new, command));
+                    continue;
+                }
+                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
+                    continue;
+                }
+            };
+            let current = self.entry_of(&holder);
+            let sent_len = command.action.meta().map_or(0, Meta::size);
+            let by = write.by.as_ref();
+            if !command.options.keeps_metadata {
+                growth.add(&self.entry_growth(command, &holder, sent_len, current, by));
+                continue;
+            }
+
+            // The command may keep what the entry has now, or gets earlier in the batch, from a
+            // command or from a waiter.
+            let KeptEntry { meta_len, charged } = kept.entry(Key::of(&holder)).or_default();
+            let found_len = match (&holder, &current) {
+                (Holder::Owner(name, _), _)
+                    if write.commands.len() > 1 && self.first_ticket(name).is_some() =>
+                {
+                    LARGE_META_LEN_MAX
+                }
+                (_, Some(entry)) if entry.holder == holder => entry.meta.size(),
+                _ => 0,
+            };
+            *meta_len = sent_len.max(found_len).max(*meta_len);
+
+            // However often a batch moves an entry, it ends up in one place.
+            let more = beyond(self.entry_growth(command, &holder, *meta_len, current, by), charged);
+            charged.add(&more);
+            growth.add(&more);
+        }
+        growth
+    }
+
+    /// Returns the growth by a command that gives a holder metadata of this length, in place of `current`.
+    fn entry_growth(
+        &self,
+        command: &Command,
+        holder: &Holder,
+        meta_len: usize,
+        current: Option<Entry>,
+        by: Option<&CredentialName>,
+    ) -> Growth {
+        let lease = command.action.lease_bound_to();
+
+        // A registration that waits replaces only its own entry, or its own place in the queue.
+        if let (Action::Register { name, owner, condition: Condition::Free, .. }, Some(id)) =
+            (&command.action, lease)
+            && command.options.waits
+        {
+            let as_waiter =
+                |meta_len| self.charges_for(holder, meta_len, lease, by, Holdings::of_waiter);
+            match self.turn(name, owner, id) {
+                Turn::Granted(_) => {}
+                Turn::Queued { meta: queued, .. } => {
+                    return beyond(as_waiter(meta_len), &as_waiter(queued.size()));
+                }
+                Turn::Absent => return as_waiter(meta_len),
+            }
+        }
+
+        let new = self.charges_for(holder, meta_len, lease, by, Holdings::of_entry);
+        let Some(Entry { holder, meta, lease, .. }) = current else { return new };
+        beyond(
+            new,
+            &self.charges_for(&holder, meta.size(), lease.as_ref(), None, Holdings::of_entry),
+        )
+    }
+
+    /// Returns what each account pays for an entry or a waiter.
+    fn charges_for(
+        &self,
+        holder: &Holder,
+        meta_len: usize,
+        id: Option<&LeaseId>,
+        by: Option<&CredentialName>,
+        holdings_of: fn(&Holder, usize, &LeaseId) -> Holdings,
+    ) -> Growth {
+        let Some(id) = id else {
+            return Growth::from_iter([(
+                TableAccount::Unleased,
+                entry_bytes(holder, meta_len, None),
+            )]);
+        };
+
+        // A client may use only the leases of its credential. That is better evidence than the
+        // table, because the command that creates the lease may still be in progress.
+        let lease = self.leases.get(id);
+        let credential = by.or(lease.as_ref().and_then(|lease| lease.credential.as_ref()));
+        let account = TableAccount::Leases(credential.cloned());
+        let Holdings { bytes, inherited, .. } = holdings_of(holder, meta_len, id);
+
+        match (holder, lease.as_ref().and_then(Lease::heir)) {
+            (Holder::Owner(name, owner), Some(heir)) => {
+                let owner_len = heir.as_str().len() + owner_suffix(owner, id).len();
+                let unleased = unleased_name_bytes(name, meta_len, owner_len);
+                Growth::from_iter([
+                    (account, bytes - inherited),
+                    (TableAccount::Unleased, unleased),
+                ])
+            }
+            _ => Growth::from_iter([(account, bytes)]),
+        }
+    }
+
+    /// Returns the growth by a command that creates the lease `new`, or finds one with its id.
+    fn lease_growth(&self, id: Option<&LeaseId>, new: Lease, command: &Command) -> Growth {
+        let account = TableAccount::Leases(new.credential.clone());
+        let by_account = |LeaseCost { own, inherited, promised }| {
+            let unleased = (TableAccount::Unleased, inherited + promised);
+            Growth::from_iter([(account.clone(), own.bytes), unleased])
+        };
+        let terms = command.options.terms.clone();
+
+        // A lease that is already live has its room, so a retry works even in a full table.
+        if let Some(id) = id
+            && let Some(old) = self.leases.get(id)
+        {
+            let new = Lease { terms: terms.or(old.terms.clone()), ..old.clone() };
+            let [old, new] = [old, new].map(|lease| by_account(self.charges.cost(id, &lease)));
+            return beyond(new, &old);
+        }
+
+        let id_len = id.map_or(ID_LEN_MAX, |id| id.as_str().len());
+        by_account(LeaseCost::of(id_len, &Lease { terms, ..new }, Holdings::default()))
+    }
+}
+
+/// Returns what each account pays for `new` beyond what it pays for `old`. What one account saves
+/// is no credit to another, or else a tenant could use its share repeatedly.
+fn beyond(mut new: Growth, old: &Growth) -> Growth {
+    new.subtract(old);
+    new
+}
