@@ -19,6 +19,8 @@ pub const EXPIRE_LEN_MAX: usize = 1_000;
 /// Maximum number of entries that the leader releases (deletes with their lease) in one log
 /// command. A lease with more entries is *large*, and takes several log commands.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
+/// The least time between two ticks. Snapshots count ticks, so it must never change.
+pub const LINGER_TICK_MS: u64 = 1_000;
 
 /// The content of one log entry. `Expire` and `Release` come from the leader, which runs the lease
 /// timers. They identify a lease by its *number*, which is the revision that created it, because a
@@ -36,6 +38,9 @@ pub enum LogCommand {
     Release { lease: u64, entries_max: u64, at: Option<UnixMillis> },
     /// Changes the cluster's credentials, as the leader has planned it (protocol T16).
     Credentials(Vec<CredentialEdit>),
+    /// Records that [`LINGER_TICK_MS`] have passed, so that a new leader continues the lingering of
+    /// leases instead of starting it again (protocol C24).
+    Tick,
 }
 
 /// One request of a client: a command or a batch, and the rules by which it is applied.
@@ -135,10 +140,8 @@ impl LogCommand {
     /// Returns the writes of clients that this contains.
     pub fn writes(&self) -> &[Write] {
         match self {
-            LogCommand::Writes(writes) => writes,
-            LogCommand::Expire { .. } | LogCommand::Release { .. } | LogCommand::Credentials(_) => {
-                &[]
-            }
+            Self::Writes(writes) => writes,
+            Self::Expire { .. } | Self::Release { .. } | Self::Credentials(_) | Self::Tick => &[],
         }
     }
 
@@ -153,6 +156,7 @@ impl LogCommand {
             Self::Writes(_) | Self::Expire { .. } | Self::Release { .. } | Self::Credentials(_) => {
                 4
             }
+            Self::Tick => 5,
         }
     }
 }

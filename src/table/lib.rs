@@ -20,7 +20,7 @@ mod state;
 
 pub use crate::command::{
     ActionOptions, Author, Command, CommandResult, Dependence, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX,
-    LogCommand, VERSION_MAX, Write,
+    LINGER_TICK_MS, LogCommand, VERSION_MAX, Write,
 };
 pub use crate::credentials::{
     ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,

@@ -369,6 +369,7 @@ fn spawn_maintenance(
         expired: config.meter.leases_expired.clone(),
         leadership: leadership.clone(),
         log: log.clone(),
+        disks: parts.disks.clone(),
         timing: config.timing,
         bugs: config.bugs,
     };

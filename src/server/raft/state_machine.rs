@@ -367,6 +367,9 @@ impl StateMachine {
             self.published.load().table.revision()
         );
 
+        if self.table.ticks() != self.published.load().table.ticks() {
+            self.lease_clock.note_tick();
+        }
         if !Arc::ptr_eq(&self.credentials.borrow(), self.table.credentials()) {
             self.credentials.send_replace(self.table.credentials().clone());
         }

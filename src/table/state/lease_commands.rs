@@ -165,7 +165,7 @@ impl Table {
         let (lease, ended) = self.leases.end(number, self.revision + 1);
         self.charges.remove_lease(&lease, &ended);
         self.queues.remove_lease(number, events);
-        events.leases.push(LeaseEvent::Ended { number: ended.facts().number });
+        events.leases.push(LeaseEvent::Ended { number: ended.facts(self.ticks).number });
 
         // Watchers see an expiry as a change of its own, and a revocation only through the entries.
         if *reason == EndReason::LeaseExpired && ended.end.is_none() {
@@ -256,7 +256,7 @@ impl Table {
         by: Option<&CredentialName>,
     ) -> Result<LeaseFacts, Rejection> {
         let live = self.leases.usable(lease)?;
-        if live.may_change(by) { Ok(live.facts()) } else { Err(Rejection::LeaseForeign) }
+        if live.may_change(by) { Ok(live.facts(self.ticks)) } else { Err(Rejection::LeaseForeign) }
     }
 
     /// Returns the response to a keep-alive of a live lease. `tokens` are the fencing tokens that
@@ -274,12 +274,12 @@ impl Table {
 
     /// Returns the live lease with this number.
     pub fn lease_numbered(&self, number: u64) -> Option<LeaseFacts> {
-        self.leases.numbered(number & !LINGER_TIMER).map(|(_, lease)| lease.facts())
+        self.leases.numbered(number & !LINGER_TIMER).map(|(_, lease)| lease.facts(self.ticks))
     }
 
     /// Returns all live leases, oldest first.
     pub fn leases(&self) -> impl Iterator<Item = LeaseFacts> {
-        self.leases.oldest_first().map(|lease| lease.facts())
+        self.leases.oldest_first().map(|lease| lease.facts(self.ticks))
     }
 
     /// Returns the ids of the live leases that have names and the longest TTLs, longest first.

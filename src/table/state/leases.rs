@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Grant;
 use super::packed::{PackedKey, PackedMap};
-use crate::command::EXPIRE_RELEASES_MAX;
+use crate::command::{EXPIRE_RELEASES_MAX, LINGER_TICK_MS};
 
 /// The number of ended leases that the table remembers, to tell them from leases that never
 /// existed.
@@ -38,6 +38,9 @@ pub const ENDED_KEPT_MAX: usize = 100_000;
 const ENDED_BYTES_MAX: usize = 4 << 20;
 /// The bit that turns the number of a lease into that of the timer for its lingering.
 pub(super) const LINGER_TIMER: u64 = 1 << 63;
+/// The first ticks after the end of a lease do not count for it. The first may follow immediately,
+/// and the second may have been due by the time that the first was committed.
+const UNCERTAIN_TICKS: u64 = 2;
 
 /// All leases that are live, ending or recently ended.
 ///
@@ -65,6 +68,8 @@ pub(super) struct Leases {
     /// The ids of the ended leases by the revision at which each ended, and so oldest first.
     pub ended_at: PackedMap<u64, LeaseId>,
     pub ending: EndingLeases,
+    /// The number of rows of `live` that linger.
+    pub lingering_len: u64,
 }
 
 /// A lease that is live, or lingers.
@@ -82,21 +87,38 @@ pub struct Lease {
     pub terms: Option<LeaseTerms>,
     /// The way in which the lease has ended, if it lingers.
     pub end: Option<LeaseEnd>,
+    /// The ticks of the table at that end, and 0 before it.
+    pub end_tick: u64,
 }
 
 impl Lease {
     /// Returns a lease without entries or terms.
     pub fn new(number: u64, ttl_ms: u64, credential: Option<CredentialName>) -> Self {
         let digest = TokenDigest::default();
-        Self { number, ttl_ms, credential, entries: 0, digest, epoch: None, terms: None, end: None }
+        Self {
+            number,
+            ttl_ms,
+            credential,
+            entries: 0,
+            digest,
+            epoch: None,
+            terms: None,
+            end: None,
+            end_tick: 0,
+        }
     }
 
-    pub fn facts(&self) -> LeaseFacts {
+    /// Returns the facts in a table that has counted this many ticks.
+    pub fn facts(&self, ticks: u64) -> LeaseFacts {
         let Self { number, ttl_ms, entries, digest, .. } = *self;
         let facts = LeaseFacts { number, ttl_ms, entries, digest };
         match (&self.terms, self.end) {
             (Some(terms), Some(_)) => {
-                LeaseFacts { number: number | LINGER_TIMER, ttl_ms: terms.linger_ms, ..facts }
+                let certain_ticks =
+                    ticks.saturating_sub(self.end_tick).saturating_sub(UNCERTAIN_TICKS);
+                let ttl_ms =
+                    terms.linger_ms.saturating_sub(certain_ticks.saturating_mul(LINGER_TICK_MS));
+                LeaseFacts { number: number | LINGER_TIMER, ttl_ms, ..facts }
             }
             _ => facts,
         }
@@ -217,7 +239,7 @@ impl EndingLeases {
 }
 
 /// The facts that the leader needs about a live lease to renew and expire it. If the lease lingers,
-/// the number and the TTL are those of the timer that ends this.
+/// the number is that of the timer that ends this, and the TTL is the time that may be left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseFacts {
     pub number: u64,
@@ -415,6 +437,7 @@ impl Leases {
     pub fn end(&mut self, number: u64, at: u64) -> (LeaseId, Lease) {
         let id = self.ids.remove(&number).expect("it is live");
         let lease = self.live.remove(&id).expect("it is live");
+        self.lingering_len -= u64::from(lease.end.is_some());
 
         // Each lease ends in a revision of its own, so the revision can serve as a key.
         self.ended.insert(&id, &at);

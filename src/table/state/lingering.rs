@@ -10,7 +10,8 @@
 //! ```
 //!
 //! The second step has a timer with a number of its own, so that a late expiry of the lease cannot
-//! cut the time short.
+//! cut the time short. The leader logs a *tick* every second meanwhile, and the table counts them,
+//! so that the next leader knows how much of that time has certainly passed.
 
 use quorate_api::{
     Change, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId, LeaseTerms, Outcome, Owner,
@@ -44,6 +45,16 @@ impl Table {
         outcome
     }
 
+    /// Returns the number of leases that linger.
+    pub fn lingering_len(&self) -> u64 {
+        self.leases.lingering_len
+    }
+
+    /// Returns the number of ticks so far.
+    pub fn ticks(&self) -> u64 {
+        self.ticks
+    }
+
     pub(super) fn lingers(&self, lease: Option<&LeaseId>) -> bool {
         lease.and_then(|id| self.leases.get(id)).is_some_and(|lease| lease.end.is_some())
     }
@@ -62,9 +73,10 @@ impl Table {
         }
 
         self.remove_waiters_of(number, events);
-        let lease = Lease { end: Some(end), ..lease };
+        let lease = Lease { end: Some(end), end_tick: self.ticks, ..lease };
+        self.leases.lingering_len += 1;
         self.leases.live.insert(&id, &lease);
-        let timer = lease.facts();
+        let timer = lease.facts(self.ticks);
         events.leases.push(LeaseEvent::Ended { number });
         events.leases.push(LeaseEvent::Began { number: timer.number, ttl_ms: timer.ttl_ms });
 

@@ -104,6 +104,8 @@ const CHECKED_LEN_MAX: usize = 512;
 pub struct Table {
     /// The revision of the last change, or 0 before the first.
     revision: u64,
+    /// The number of [ticks](LogCommand::Tick). They add no revision.
+    ticks: u64,
     names: SharingMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
@@ -305,6 +307,7 @@ impl Table {
                 let credentials = Arc::make_mut(&mut self.credentials);
                 edits.iter().for_each(|edit| credentials.apply(edit.clone()));
             }
+            LogCommand::Tick => self.ticks = self.ticks.saturating_add(1),
         }
 
         // A writer does not need large metadata back, and a follower would have to receive it.

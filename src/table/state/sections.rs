@@ -88,7 +88,8 @@ pub enum Row {
 impl Table {
     /// Returns the rows of a section, in the order of their keys.
     pub fn rows(&self, section: Section) -> Box<dyn Iterator<Item = Row> + '_> {
-        let Leases { live, ids, bound, tokens, ended, ended_at, ending } = &self.leases;
+        let Leases { live, ids, bound, tokens, ended, ended_at, ending, lingering_len: _ } =
+            &self.leases;
         match section {
             Section::Names => {
                 Box::new(self.names.iter().map(|(name, (owner, it))| Row::Name(name, owner, it)))
@@ -125,7 +126,7 @@ impl Table {
     pub fn rebuilt(&self, revision: u64, change: impl FnMut(Row) -> Option<Row>) -> Self {
         let rows = Section::ALL.into_iter().flat_map(|section| self.rows(section));
         let credentials = ClusterCredentials::clone(&self.credentials);
-        let mut copy = TableBuilder { credentials, ..TableBuilder::default() };
+        let mut copy = TableBuilder { credentials, ticks: self.ticks, ..TableBuilder::default() };
         for row in rows.filter_map(change) {
             copy.push(row).expect("the rows are in order");
         }
@@ -151,7 +152,9 @@ pub struct TableBuilder {
     ending: PackedBuilder<u64, (LeaseId, LeaseEnd)>,
     waiters: SharingBuilder<(Name, u64), Waiter>,
     history: PackedBuilder<(Name, u64), EndRecord>,
+    lingering_len: u64,
     pub credentials: ClusterCredentials,
+    pub ticks: u64,
 }
 
 impl TableBuilder {
@@ -162,7 +165,10 @@ impl TableBuilder {
                 *self.size_of(&group)?.count_of(&grant) += 1;
                 self.members.push(&(group, member), grant)
             }
-            Row::Lease(id, lease) => self.leases.push(&id, &lease),
+            Row::Lease(id, lease) => {
+                self.lingering_len += u64::from(lease.end.is_some());
+                self.leases.push(&id, &lease)
+            }
             Row::LeaseId(number, id) => self.lease_ids.push(&number, &id),
             Row::Binding(number, key) => self.bindings.push(&(number, Some(key)), &()),
             Row::Token(token, number) => self.tokens.push(&token, &number),
@@ -205,9 +211,11 @@ impl TableBuilder {
             ended: self.ended.finish(),
             ended_at: self.ended_at.finish(),
             ending: EndingLeases(self.ending.finish()),
+            lingering_len: self.lingering_len,
         };
         let table = Table {
             revision,
+            ticks: self.ticks,
             names: self.names.finish(),
             groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
             queues: Queues::new(self.waiters.finish(), &leases),

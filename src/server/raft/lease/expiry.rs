@@ -9,6 +9,7 @@
 //! 3. It expires nothing during an *outage*, a time without a quorum, because holders cannot renew
 //!    then. Afterwards, it extends the deadlines.
 //! 4. It deletes a lease with more than [`EXPIRE_RELEASES_MAX`] entries in several log entries.
+//! 5. It logs a tick every second while a lease lingers (protocol C24).
 //!
 //! An expiry is proposed for the term in which the timer fired, and is never forwarded. openraft
 //! checks that term when it appends the entry, so a former leader that resumes after a pause cannot
@@ -16,10 +17,11 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{UnixMillis, injected};
-use quorate_table::{EXPIRE_RELEASES_MAX, LogCommand, is_linger_timer};
+use quorate_table::{EXPIRE_RELEASES_MAX, LINGER_TICK_MS, LogCommand, is_linger_timer};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -28,7 +30,9 @@ use crate::env::Env;
 use crate::metrics::Counter;
 use crate::raft::election::leadership::{Leadership, Timing};
 use crate::raft::requests::propose::propose_internal;
+use crate::raft::requests::quorum_disks::QuorumDisks;
 use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::log::store::LogStore;
 use crate::registry::CommandFailure;
 
@@ -45,6 +49,7 @@ pub struct LeaseExpiry {
     pub leadership: Arc<Leadership>,
     /// The log, which shows whether this node's disk hangs.
     pub log: LogStore,
+    pub disks: Arc<QuorumDisks>,
     pub timing: Timing,
     pub bugs: InjectedBugs,
 }
@@ -119,9 +124,10 @@ impl LeaseExpiry {
         // quorum is still checked while the expiry cannot commit.
         let mut pending_expiry = None;
 
-        // The deletion of large leases runs beside the expiries, and ends with this function.
+        // The deletion of large leases and the ticks run beside the expiries, and end with them.
         let deleting = self.finish_deletions(term);
-        tokio::pin!(deleting);
+        let ticking = self.log_ticks(term);
+        tokio::pin!(deleting, ticking);
 
         while self.leadership.leading_term() == Some(term) {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
@@ -140,6 +146,7 @@ impl LeaseExpiry {
 
             tokio::select! {
                 never = &mut deleting => match never {},
+                never = &mut ticking => match never {},
                 changed = role_changes.changed() => if changed.is_err() { return },
                 () = sleep_until(check_at) => {
                     checked_at = Instant::now();
@@ -245,6 +252,26 @@ impl LeaseExpiry {
                     }
                 }
                 None => clock_changed.changed().await.expect("the clock is held here"),
+            }
+        }
+    }
+
+    /// Logs the progress of the leases that linger. At cluster version 4, each tick is rejected.
+    ///
+    /// A tick is due a whole period after the previous one was due, and not before that one was
+    /// committed, under any leader. The table relies on both, so that no lease lingers too briefly.
+    async fn log_ticks(&self, term: u64) -> Infallible {
+        let mut due = self.clock.ticked_at().unwrap_or_else(Instant::now);
+        loop {
+            due = Instant::now().max(due + Duration::from_millis(LINGER_TICK_MS));
+            sleep_until(due).await;
+
+            // The last space of a disk is for the deletions that free it.
+            if self.view.now().table.lingering_len() > 0
+                && matches!(self.disks.capacity_for_admission(), DiskCapacity::Table(_))
+                && self.disks.own().may_append()
+            {
+                let _ = propose_internal(&self.raft, term, &LogCommand::Tick).await;
             }
         }
     }

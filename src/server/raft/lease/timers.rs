@@ -28,7 +28,7 @@ use std::collections::{BinaryHeap, HashMap};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use quorate_table::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LeaseEvent, LeaseFacts};
+use quorate_table::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX, LeaseEvent, LeaseFacts, is_linger_timer};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -108,7 +108,10 @@ impl LeaseTimers {
     fn insert(&mut self, number: u64, ttl_ms: u64, now: Instant) {
         let ttl = Duration::from_millis(ttl_ms);
         let deadline = now + ttl;
-        let timer = Timer { ttl, deadline, expiring: false, was_restarted: false };
+
+        // Nobody has to reconnect to a lease that lingers, so its timer only stops in an outage.
+        let timer =
+            Timer { ttl, deadline, expiring: false, was_restarted: is_linger_timer(number) };
 
         let previous = self.leases.insert(number, timer);
         if previous.is_none() {
@@ -288,6 +291,8 @@ pub struct LeaseClock {
     phase: Mutex<Phase>,
     /// Notifies waiting keep-alives that the phase has changed, or that an expiry was decided.
     changed: watch::Sender<()>,
+    /// The time at which this node has last applied a tick, in any phase.
+    ticked_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -311,7 +316,11 @@ impl Phase {
 
 impl Default for LeaseClock {
     fn default() -> Self {
-        Self { phase: Mutex::new(Phase::Idle), changed: watch::Sender::new(()) }
+        Self {
+            phase: Mutex::new(Phase::Idle),
+            changed: watch::Sender::new(()),
+            ticked_at: Mutex::default(),
+        }
     }
 }
 
@@ -344,6 +353,15 @@ impl LeaseClock {
         if events.iter().any(|event| matches!(event, LeaseEvent::Ended { .. })) {
             self.changed.send_replace(());
         }
+    }
+
+    /// Records that the table has counted further ticks. Call this before readers can see them.
+    pub fn note_tick(&self) {
+        *self.ticked_at.lock().expect("no panic while held") = Some(Instant::now());
+    }
+
+    pub fn ticked_at(&self) -> Option<Instant> {
+        *self.ticked_at.lock().expect("no panic while held")
     }
 
     /// Begins to buffer events for the timers that will be passed to [`start`](Self::start).

@@ -185,7 +185,9 @@ fn steps_of_version_4_have_their_golden_bytes() {
         Expire => LogCommand::Expire { leases: vec![5, 300], at: None },
         Release => LogCommand::Release { lease: 5, entries_max: 10_000, at: None },
         Credentials => LogCommand::Credentials(credential_edits()),
+        Tick => LogCommand::Tick,
     });
+    steps.retain(|(_, step)| step.min_version() == 4);
     steps.push(("a large revocation", revoke_later("w1", Some("team"))));
 
     let conditional = |(label, it)| (label, register("billing", "a", None).with_condition(it));

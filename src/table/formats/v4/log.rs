@@ -101,6 +101,8 @@ pub(super) enum LogRecord<'a> {
     },
     #[n(3)]
     Credentials(#[n(0)] Vec<EditRecord>),
+    #[n(4)]
+    Tick {},
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -248,6 +250,7 @@ pub fn encode(log_command: &LogCommand, bytes: &mut Vec<u8>) -> Option<()> {
         LogCommand::Credentials(edits) => {
             append(&LogRecord::Credentials(edits.iter().cloned().map(Into::into).collect()), bytes);
         }
+        LogCommand::Tick => append(&LogRecord::Tick {}, bytes),
     }
     Some(())
 }
@@ -351,7 +354,11 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 let edits = edits.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
                 return Ok(LogCommand::Credentials(edits));
             }
-            LogRecord::Expire { .. } | LogRecord::Release { .. } | LogRecord::Credentials(_) => {
+            LogRecord::Tick {} if is_only_record => return Ok(LogCommand::Tick),
+            LogRecord::Expire { .. }
+            | LogRecord::Release { .. }
+            | LogRecord::Credentials(_)
+            | LogRecord::Tick {} => {
                 return Err(Damage("it merges records that are not writes".to_owned()));
             }
         }

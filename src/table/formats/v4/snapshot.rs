@@ -30,6 +30,8 @@ pub(super) enum RowRecord<'a> {
         revision: u64,
         #[n(1)]
         removed: RemovedNodes,
+        #[n(2)]
+        ticks: Option<u64>,
     },
     #[n(1)]
     Name {
@@ -70,6 +72,8 @@ pub(super) enum RowRecord<'a> {
         /// Present if the lease lingers.
         #[n(8)]
         is_revoked: Option<bool>,
+        #[n(9)]
+        end_tick: Option<u64>,
     },
     #[n(4)]
     LeaseId {
@@ -200,7 +204,11 @@ pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result
         output.write(|bytes| append(&RowRecord::Credentials(edit.into()), bytes))?;
     }
 
-    let end = RowRecord::End { revision: table.revision(), removed: removed.clone() };
+    let end = RowRecord::End {
+        revision: table.revision(),
+        removed: removed.clone(),
+        ticks: unless_zero(table.ticks()),
+    };
     output.write(|bytes| append(&end, bytes))
 }
 
@@ -222,7 +230,8 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
         match item {
             Item::Row(row) => table.push(row)?,
             Item::Credentials(edit) => table.credentials.apply(edit),
-            Item::End { revision, removed } => {
+            Item::End { revision, removed, ticks } => {
+                table.ticks = ticks;
                 return Ok(SnapshotContent { table: table.finish(revision), removed });
             }
         }
@@ -233,7 +242,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
 pub(super) enum Item {
     Row(Row),
     Credentials(CredentialEdit),
-    End { revision: u64, removed: RemovedNodes },
+    End { revision: u64, removed: RemovedNodes, ticks: u64 },
 }
 
 impl<'a> From<&'a Row> for RowRecord<'a> {
@@ -247,7 +256,7 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
             }
             Row::Lease(
                 id,
-                Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end },
+                Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end, end_tick },
             ) => Self::Lease {
                 id: id.as_str(),
                 number: *number,
@@ -257,6 +266,7 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
                 epoch: *epoch,
                 terms: terms.as_ref().map(Into::into),
                 is_revoked: end.map(|end| end == LeaseEnd::Revoked),
+                end_tick: unless_zero(*end_tick),
                 credential: credential.as_ref().map(|credential| credential.as_str()),
             },
             Row::LeaseId(number, id) => Self::LeaseId { number: *number, id: id.as_str() },
@@ -304,7 +314,9 @@ impl TryFrom<RowRecord<'_>> for Item {
 
     fn try_from(record: RowRecord) -> Result<Self, Damage> {
         let row = match record {
-            RowRecord::End { revision, removed } => return Ok(Self::End { revision, removed }),
+            RowRecord::End { revision, removed, ticks } => {
+                return Ok(Self::End { revision, removed, ticks: ticks.unwrap_or(0) });
+            }
             RowRecord::Credentials(edit) => return Ok(Self::Credentials(edit.try_into()?)),
             RowRecord::Name { name, owner, grant } => {
                 Row::Name(text(name)?, text(owner)?, grant.try_into()?)
@@ -322,13 +334,24 @@ impl TryFrom<RowRecord<'_>> for Item {
                 credential,
                 terms,
                 is_revoked,
+                end_tick,
             } => {
                 let credential = optional_text(credential)?;
                 let digest = digest.into();
                 let terms = terms.map(TryInto::try_into).transpose()?;
                 let end = is_revoked.map(lease_end);
-                let lease =
-                    Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end };
+                let end_tick = end_tick.unwrap_or(0);
+                let lease = Lease {
+                    number,
+                    ttl_ms,
+                    credential,
+                    entries,
+                    digest,
+                    epoch,
+                    terms,
+                    end,
+                    end_tick,
+                };
                 Row::Lease(text(id)?, lease)
             }
             RowRecord::LeaseId { number, id } => Row::LeaseId(number, text(id)?),
@@ -380,6 +403,11 @@ impl TryFrom<RowRecord<'_>> for Item {
         };
         Ok(Self::Row(row))
     }
+}
+
+/// Omits a count of ticks while there has been none, as in every table of cluster version 4.
+fn unless_zero(ticks: u64) -> Option<u64> {
+    (ticks != 0).then_some(ticks)
 }
 
 fn lease_end(is_revoked: bool) -> LeaseEnd {

@@ -131,14 +131,17 @@ fn write(flags: Flags) -> LogRecord<'static> {
     }
 }
 
-fn log_records(_version: u16) -> Cases<LogRecord<'static>> {
+fn log_records(version: u16) -> Cases<LogRecord<'static>> {
     use LogRecord::*;
-    variants!(LogRecord {
+    let mut records = variants!(LogRecord {
         Write => write(Flags::ALL),
         Expire => Expire { leases: vec![5, 1 << 63 | 6], at: Some(1_700) },
         Release => Release { lease: 5, entries_max: 10_000, at: Some(1_700) },
         Credentials => Credentials(values(edits()).collect()),
-    })
+        Tick => Tick {},
+    });
+    records.retain(|(_, record)| version >= 5 || !matches!(record, Tick {}));
+    records
 }
 
 fn grant(lingers: Option<bool>) -> GrantRecord<'static> {
@@ -154,7 +157,7 @@ fn grant(lingers: Option<bool>) -> GrantRecord<'static> {
     }
 }
 
-fn lease(_version: u16, is_revoked: bool) -> RowRecord<'static> {
+fn lease(version: u16, is_revoked: bool) -> RowRecord<'static> {
     RowRecord::Lease {
         id: "l",
         number: 2,
@@ -165,6 +168,7 @@ fn lease(_version: u16, is_revoked: bool) -> RowRecord<'static> {
         credential: Some("team"),
         terms: TERMS,
         is_revoked: Some(is_revoked),
+        end_tick: (version >= 5).then_some(40),
     }
 }
 
@@ -185,7 +189,7 @@ fn past(reason: usize, kind: usize) -> RowRecord<'static> {
 fn rows(version: u16) -> Cases<RowRecord<'static>> {
     use RowRecord::*;
     variants!(RowRecord {
-        End => End { revision: 10, removed: [8, 9].into() },
+        End => End { revision: 10, removed: [8, 9].into(), ticks: (version >= 5).then_some(50) },
         Name => Name { name: "name", owner: "owner", grant: grant(Some(true)) },
         Member => Member { group: "group", member: "member", grant: grant(Some(false)) },
         Lease => lease(version, true),
@@ -298,7 +302,7 @@ impl Records {
 
 #[test]
 fn every_field_and_variant_has_its_golden_bytes() {
-    for version in 4..=4 {
+    for version in 4..=VERSION_MAX {
         let golden = Golden::new("cp/records", "cluster version", version);
         let mut records = Records { golden, version };
         records.add_variants(conditions());
