@@ -17,6 +17,8 @@ mod formats;
 mod proposal;
 pub mod snapshot;
 mod state;
+#[cfg(any(test, feature = "model"))]
+mod tests;
 
 pub use crate::command::{
     ActionOptions, Author, Command, CommandResult, Dependence, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX,
@@ -36,3 +38,6 @@ pub use crate::state::{
     Events, FIRST_REVISION_MAX, GROWTH_FACTOR_MAX, Lease, LeaseEvent, LeaseFacts, QueryScope,
     RemovedNodes, Row, SnapshotContent, Table, Turn, entry_bytes, is_linger_timer,
 };
+#[cfg(feature = "model")]
+#[doc(hidden)]
+pub use crate::tests::model;

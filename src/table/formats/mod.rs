@@ -9,7 +9,7 @@
 
 pub mod pieces;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 pub mod v3;
 pub mod v4;
 

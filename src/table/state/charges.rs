@@ -54,14 +54,18 @@ pub fn entry_bytes(holder: &Holder, meta_len: usize, lease: Option<&LeaseId>) ->
         }
     };
 
-    // The lease lists the entry under a second copy of its key.
-    let binding = lease.map_or(0, |id| BINDING_ROW_BYTES + key_len + id.as_str().len());
+    let binding = lease.map_or(0, |lease| binding_bytes(key_len, lease));
     with_overhead(row_bytes(key_len, meta_len) + other_len + binding)
 }
 
 /// Returns the bytes of a name without a lease, whose owner has this length.
 pub(super) fn unleased_name_bytes(name: &Name, meta_len: usize, owner_len: usize) -> usize {
     with_overhead(row_bytes(name.as_str().len(), meta_len) + owner_len)
+}
+
+/// Returns what a lease adds to an entry, which it lists under a second copy of the key.
+fn binding_bytes(key_len: usize, lease: &LeaseId) -> usize {
+    BINDING_ROW_BYTES + key_len + lease.as_str().len()
 }
 
 fn row_bytes(key_len: usize, meta_len: usize) -> usize {
@@ -83,8 +87,9 @@ impl Holdings {
     pub fn of_entry(holder: &Holder, meta_len: usize, lease: &LeaseId) -> Self {
         let bytes = entry_bytes(holder, meta_len, Some(lease));
         let Holder::Owner(name, owner) = holder else { return Self { bytes, ..Self::default() } };
-        let inherited = unleased_name_bytes(name, meta_len, owner_suffix(owner, lease).len());
-        Self { bytes, names: 1, inherited }
+        let replaced_len = owner.as_str().len() - owner_suffix(owner, lease).len();
+        let freed = with_overhead(binding_bytes(name.as_str().len(), lease) + replaced_len);
+        Self { bytes, names: 1, inherited: bytes - freed }
     }
 
     /// Returns the holdings of a waiter. They include those of the entry that it will become, so a

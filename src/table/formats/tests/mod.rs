@@ -102,7 +102,7 @@ fn table() -> Table {
     table
 }
 
-fn actions() -> Vec<(&'static str, Action)> {
+pub fn actions() -> Vec<(&'static str, Action)> {
     variants!(Action {
         Register => register("billing", "a", Some("w1")),
         Unregister => Action::Unregister { name: text("billing"), token: Some(Token::Cp(6)) },
@@ -114,7 +114,7 @@ fn actions() -> Vec<(&'static str, Action)> {
     })
 }
 
-fn conditions() -> Vec<(&'static str, Condition)> {
+pub fn conditions() -> Vec<(&'static str, Condition)> {
     variants!(Condition {
         Free => Condition::Free,
         Takeover => Condition::Takeover,

@@ -18,7 +18,7 @@ pub mod log;
 pub mod results;
 pub mod snapshot;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 
 use minicbor::{Decode, Encode};
 use quorate_api::{IdentError, LeaseTerms, Meta, Revision, Token, committed};

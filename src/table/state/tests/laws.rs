@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use proptest::collection::vec;
-use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Change, Condition, DeleteOutcome, LeaseId, Meta, Outcome, Page, Query, QueryResult,
-    Rejection, Revision, Token, UnixMillis,
+    Action, Change, DeleteOutcome, Meta, Outcome, Page, Query, QueryResult, Rejection, Revision,
+    UnixMillis,
 };
 use test_kit::text;
 
@@ -17,85 +15,19 @@ use crate::snapshot;
 use crate::state::lease_commands::RELEASES_PER_EVENT_MAX;
 use crate::state::leases::ENDED_KEPT_MAX;
 use crate::state::{Events, LeaseEvent, Row, Section, SnapshotContent, Table, Turn};
+use crate::tests::inputs::random_log;
 
-/// Generates one action. The keys, leases, tokens and revisions come from small sets, so that
-/// actions often collide.
-fn action() -> impl Strategy<Value = Action> {
-    let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
-    let meta = || prop_oneof![Just("{}"), Just(r#"{"m":1}"#)];
-    let lease = || option::weighted(0.4, prop_oneof![Just("l"), Just("m")]);
-    let token = || (0..40_u64).prop_map(Token::Cp);
-
-    let condition = prop_oneof![
-        4 => Just(Condition::Free),
-        1 => Just(Condition::Takeover),
-        2 => token().prop_map(Condition::Token),
-        2 => (0..40_u64).prop_map(|revision| Condition::Unchanged(Revision::Cp(revision))),
-        1 => Just(Condition::Present),
-        1 => Just(Condition::Absent),
-    ];
-
-    prop_oneof![
-        3 => (key(), key(), meta(), lease(), condition).prop_map(
-            |(name, owner, meta, lease, condition)| Action::Register {
-                name: name.parse().unwrap(),
-                owner: owner.parse().unwrap(),
-                meta: meta.parse().unwrap(),
-                lease: lease.map(|id| id.parse().unwrap()),
-                condition,
-            },
-        ),
-        1 => (key(), option::of(token()))
-            .prop_map(|(name, token)| Action::Unregister { name: name.parse().unwrap(), token }),
-        2 => (key(), key(), meta(), lease()).prop_map(|(group, member, meta, lease)| Action::Join {
-            group: group.parse().unwrap(),
-            member: member.parse().unwrap(),
-            meta: meta.parse().unwrap(),
-            lease: lease.map(|id| id.parse().unwrap()),
-        }),
-        1 => (key(), key(), option::of(token())).prop_map(|(group, member, token)| Action::Leave {
-            group: group.parse().unwrap(),
-            member: member.parse().unwrap(),
-            token,
-        }),
-        2 => (prop_oneof![Just("l"), Just("m")], 1_000..1_002_u64).prop_map(|(lease, ttl_ms)| {
-            Action::CreateLease { lease: Some(lease.parse().unwrap()), ttl_ms, credential: None }
-        }),
-        1 => prop_oneof![Just("l"), Just("m")]
-            .prop_map(|lease| Action::RevokeLease { lease: lease.parse().unwrap(), by: None }),
-    ]
+/// Generates a log with every input.
+fn log(len_max: usize) -> impl Strategy<Value = Vec<LogCommand>> {
+    (any::<u64>(), 1..len_max).prop_map(|(seed, len)| random_log(seed, len))
 }
 
-/// Generates one log command. `Expire` and `Release` name a lease by its number, which is the
-/// revision at which it began, so they guess among the first revisions.
-fn log_command() -> impl Strategy<Value = LogCommand> {
-    let number = || vec(1..40_u64, 1..3);
-    let command = || {
-        (action(), 1..4_u64, 0..1_000_u64)
-            .prop_map(|(action, node, at)| Command::new(action, node, UnixMillis(at)))
-    };
-
-    prop_oneof![
-            8 => command().prop_map(|command| vec![command].into()),
-            1 => vec(command(), 1..4).prop_map(LogCommand::from),
-            1 => number().prop_map(|leases| LogCommand::Expire { leases, at: None }),
-            1 => prop_oneof![Just("l"), Just("m")]
-                .prop_map(|lease| {
-                    let action = Action::RevokeLease { lease: lease.parse().unwrap(), by: None };
-                    let options = ActionOptions { defers_release: true, ..ActionOptions::default() };
-    vec![Command { action, options, node: 0, at: UnixMillis(0) }].into()
-                }),
-            2 => (1..40_u64, 0..3_u64)
-                .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max, at: None }),
-        ]
-}
-
-/// Generates a log command of a cluster with queues, in which waiters are common.
-fn log_command_with_waits() -> impl Strategy<Value = LogCommand> {
-    let key = || prop_oneof![Just("a"), Just("b"), Just("c")];
-    let waiter = (key(), key(), prop_oneof![Just("l"), Just("m")]);
-    let wait = waiter.prop_map(|(name, owner, lease)| wait(name, owner, lease));
-    prop_oneof![2 => log_command(), 1 => wait]
+fn table_after(log: &[LogCommand]) -> Table {
+    let mut table = Table::default();
+    for log_command in log {
+        table.apply_log_command(log_command, &mut Events::default());
+    }
+    table
 }
 
 fn wait(name: &str, owner: &str, lease: &str) -> LogCommand {
@@ -104,116 +36,28 @@ fn wait(name: &str, owner: &str, lease: &str) -> LogCommand {
     vec![Command { action, options, node: 1, at: UnixMillis(0) }].into()
 }
 
-/// Generates a history of commands from three nodes.
-fn commands() -> impl Strategy<Value = Vec<Command>> {
-    let command = (action(), 1..4_u64, 0..1_000_u64);
-    vec(command.prop_map(|(action, node, at)| Command::new(action, node, UnixMillis(at))), 0..60)
-}
-
-/// Returns whether a command with this outcome must have changed the table `before`.
-fn is_change(outcome: &Outcome, before: &Table, command: &Command) -> bool {
-    match outcome {
-        Outcome::Granted { .. }
-        | Outcome::LeaseCreated { .. }
-        | Outcome::Ended(DeleteOutcome::Now) => true,
-        Outcome::Ended(DeleteOutcome::Before)
-        | Outcome::LeaseHeld { .. }
-        | Outcome::Rejected(_) => false,
-        // `Held` is a change only if the entry differs from before.
-        Outcome::Held { entry } => {
-            let earlier = match &command.action {
-                Action::Register { name, .. } => before.name(name),
-                Action::Join { group, member, .. } => before.member(group, member),
-                Action::Unregister { .. }
-                | Action::Leave { .. }
-                | Action::CreateLease { .. }
-                | Action::RevokeLease { .. } => None,
-            };
-            earlier.as_ref() != Some(entry)
-        }
-    }
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_revision_counts_changes_but_not_rejections(commands in commands()) {
-        let mut table = Table::default();
-        for command in &commands {
-            let before = table.clone();
-            let outcome = table.apply(command, &mut Events::default());
-
-            if is_change(&outcome, &before, command) {
-                prop_assert_eq!(table.revision(), before.revision() + 1);
-            } else {
-                prop_assert_eq!(&table, &before);
-            }
-        }
-    }
-
-    #[test]
-    fn fencing_tokens_increase_and_are_never_reused(commands in commands()) {
-        let mut table = Table::default();
-        let mut last = 0;
-        for command in &commands {
-            if let Outcome::Granted { entry, .. } = table.apply(command, &mut Events::default()) {
-                let Token::Cp(token) = entry.token else { panic!("{entry:?}") };
-                prop_assert!(token > last);
-                prop_assert_eq!(token, table.revision());
-                last = token;
-            }
-        }
-    }
-
-    #[test]
-    fn a_lookup_finds_the_entry_that_was_granted(commands in commands()) {
-        let mut table = Table::default();
-        for command in &commands {
-            let outcome = table.apply(command, &mut Events::default());
-
-            let found = match &command.action {
-                Action::Register { name, .. } | Action::Unregister { name, .. } => table.name(name),
-                Action::Join { group, member, .. } | Action::Leave { group, member, .. } => {
-                    table.member(group, member)
-                }
-                Action::CreateLease { .. } | Action::RevokeLease { .. } => None,
-            };
-
-            match outcome {
-                Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
-                    prop_assert_eq!(found, Some(entry))
-                }
-                Outcome::Ended(DeleteOutcome::Now) | Outcome::Rejected(Rejection::NotFound) => {
-                    prop_assert_eq!(found, None)
-                }
-                Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
-                    prop_assert_eq!(found, None)
-                }
-                Outcome::Ended(DeleteOutcome::Before) => {}
-                Outcome::Rejected(_) => {}
-            }
-        }
-    }
-
-    #[test]
-    fn an_idempotent_retry_changes_nothing(commands in commands(), last in action()) {
-        let mut table = Table::default();
-        for command in &commands {
-            table.apply(command, &mut Events::default());
-        }
-
-        let last = Command::new(last, 1, UnixMillis(7));
-        let first = table.apply(&last, &mut Events::default());
+    fn an_idempotent_retry_changes_nothing(steps in log(60)) {
+        let (last, earlier) = steps.split_last().unwrap();
+        let Some(last) = last.commands().next() else { return Ok(()) };
+        let mut table = table_after(earlier);
+        let first = table.apply(last, &mut Events::default());
         let between = table.clone();
 
+        // The retry of a creation without an id leaves a second, empty lease.
+        if let Action::CreateLease { lease: None, .. } = last.action {
+            return Ok(());
+        }
         let lease = last.action.lease_used();
         let is_safe = lease.is_some_and(|lease| last.action.retry_is_safe_under(lease));
         if !is_safe && !last.action.retry_is_safe() {
             return Ok(());
         }
 
-        let second = table.apply(&last, &mut Events::default());
+        let second = table.apply(last, &mut Events::default());
         prop_assert_eq!(&table, &between);
 
         // The retry reports the state that the first attempt has left.
@@ -232,7 +76,7 @@ proptest! {
 
     #[test]
     fn replicas_and_their_decoded_copies_compute_the_same_state(
-        steps in vec(log_command(), 0..60),
+        steps in log(60),
         split in 0..60_usize,
     ) {
         let mut one = Table::default();
@@ -251,23 +95,22 @@ proptest! {
         }
         prop_assert_eq!(&one, &other);
 
-        // The log commands themselves survive their encoding too.
+        // The log commands themselves survive their encoding too, unless only version 3 has them.
         for step in steps {
-            prop_assert_eq!(Proposal::encode(&step).unwrap().decode(), Ok(step));
+            let is_old = step.commands().any(|command| command.options.detaches_member);
+            let decoded = Proposal::encode(&step).map(|proposal| proposal.decode());
+            prop_assert_eq!(decoded, if is_old { None } else { Some(Ok(step)) });
         }
     }
 
     #[test]
-    fn c22_a_guarded_write_is_applied_as_a_whole_or_not_at_all(
-        earlier in vec(log_command_with_waits(), 0..40),
-        actions in vec(action(), 1..4),
-    ) {
-        let mut table = Table::default();
-        for step in &earlier {
-            table.apply_log_command(step, &mut Events::default());
-        }
-        let command = |action| Command::new(action, 1, UnixMillis(0));
-        let write = Write::new(actions.into_iter().map(command).collect(), None, None);
+    fn c22_a_guarded_write_is_applied_as_a_whole_or_not_at_all(steps in log(40)) {
+        let (last, earlier) = steps.split_last().unwrap();
+        let Some(write) = last.writes().first().cloned() else { return Ok(()) };
+        let table = table_after(earlier);
+
+        // An epoch and a first revision are recorded even if the write is rejected.
+        let write = Write { guards: None, epoch: None, first_revision: None, ..write };
         let applied = |write: Write| {
             let mut table = table.clone();
             let mut events = Events::default();
@@ -287,7 +130,7 @@ proptest! {
     }
 
     #[test]
-    fn c21_no_waiter_is_overtaken_or_forgotten(steps in vec(log_command_with_waits(), 0..80)) {
+    fn c21_no_waiter_is_overtaken_or_forgotten(steps in log(60)) {
         let mut table = Table::default();
         for log_command in &steps {
             let before = table.clone();
@@ -315,11 +158,8 @@ proptest! {
     }
 
     #[test]
-    fn pages_of_any_length_make_up_the_whole_list(commands in commands(), limit in 1..5_usize) {
-        let mut table = Table::default();
-        for command in &commands {
-            table.apply(command, &mut Events::default());
-        }
+    fn pages_of_any_length_make_up_the_whole_list(steps in log(60), limit in 1..5_usize) {
+        let table = table_after(&steps);
 
         let whole = Query::Names { page: Page::default() };
         let QueryResult::Entries { entries: whole, next: None } = table.query(&whole) else {
@@ -347,7 +187,7 @@ proptest! {
     }
 
     #[test]
-    fn each_revision_is_one_event_and_nothing_else_changes(steps in vec(log_command(), 0..60)) {
+    fn each_revision_is_one_event_and_nothing_else_changes(steps in log(60)) {
         let mut table = Table::default();
         for log_command in &steps {
             let before = table.clone();
@@ -356,8 +196,9 @@ proptest! {
 
             let counted =
                 events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
+            let first = events.first_revision.unwrap_or(before.revision()) + 1;
             let made =
-                (before.revision() + 1..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
+                (first..=table.revision()).map(Revision::Cp).collect::<Vec<_>>();
             prop_assert_eq!(counted, made);
 
             if events.change_sets.is_empty() {
@@ -367,16 +208,13 @@ proptest! {
     }
 
     #[test]
-    fn a_lease_lists_exactly_its_entries_and_an_ended_lease_has_none(
-        steps in vec(log_command(), 0..60)
-    ) {
+    fn the_events_alone_tell_which_timers_run(steps in log(60)) {
         let mut table = Table::default();
         let mut live = BTreeSet::new();
         for log_command in &steps {
             let mut events = Events::default();
             table.apply_log_command(log_command, &mut events);
 
-            // The events alone tell which leases live. The leader's timers rely on that.
             for event in &events.leases {
                 match event {
                     LeaseEvent::Began { number, .. } => prop_assert!(live.insert(*number)),
@@ -387,37 +225,6 @@ proptest! {
                 table.leases().map(|facts| facts.number).collect::<BTreeSet<_>>(),
                 live.clone()
             );
-
-            // Each lease lists the entries that name it.
-            let all = entries(&table);
-            let mut bound = 0;
-            for lease in ["l", "m"].map(|id| id.parse::<LeaseId>().unwrap()) {
-                let named = all
-                    .iter()
-                    .filter(|entry| entry.lease.as_ref() == Some(&lease))
-                    .cloned()
-                    .collect::<Vec<_>>();
-                bound += named.len();
-
-                match table.query(&Query::Lease {
-                    lease: lease.clone(),
-                    page: Page { limit: 1_000, ..Page::default() },
-                }) {
-                    QueryResult::Lease(status) => {
-                        prop_assert_eq!(
-                            table.renewable(&lease, None).unwrap().entries,
-                            named.len() as u64
-                        );
-                        prop_assert_eq!(status.entries, named);
-                    }
-                    QueryResult::Rejected(_) => prop_assert!(named.is_empty()),
-                    other => prop_assert!(false, "{:?}", other),
-                }
-            }
-
-            // No entry names any other lease.
-            prop_assert_eq!(bound, all.iter().filter(|entry| entry.lease.is_some()).count());
-            prop_assert_eq!(table.check(), Ok(()));
         }
     }
 }

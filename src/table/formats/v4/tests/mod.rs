@@ -397,3 +397,8 @@ fn a_write_with_an_unknown_guard_is_not_read_as_one_without_guards() {
     bytes[at + 1] = 23;
     assert!(log::decode_records(&bytes).is_err());
 }
+
+/// Returns the label of each kind of outcome.
+pub fn outcome_labels() -> Vec<&'static str> {
+    outcomes().into_iter().map(|(label, _)| label).collect()
+}

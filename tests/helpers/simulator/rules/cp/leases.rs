@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use quorate_api::{LeaseId, Mode};
 use quorate_server::internals::raft::ForwardRequest;
 use quorate_server::internals::raft::forward::ForwardReply;
-use quorate_table::LogCommand;
+use quorate_table::{LogCommand, Table, is_linger_timer};
 use serde_json::Value;
 
 use super::context::{Context, HANG_MS, at_least, at_most};
@@ -145,10 +145,17 @@ impl Leadership {
 
     fn add_new_leases(&mut self, context: &Context, state: &InnerState) {
         let table = &state.raft.table;
-        // A lease's number is the revision that has created it.
-        for number in std::mem::replace(&mut self.revision, table.revision()) + 1..=self.revision {
-            if let Some(lease) = table.lease_numbered(number) {
-                self.add_timer(number, lease.ttl_ms, context.now_ms());
+        let known = std::mem::replace(&mut self.revision, table.revision());
+
+        // A lease's number is the revision that has created it. One that lingers gets a new timer.
+        let mut leases =
+            Vec::from_iter((known + 1..=self.revision).filter_map(|it| table.lease_numbered(it)));
+        if known != self.revision && table.lingering_len() > 0 {
+            leases.extend(table.leases());
+        }
+        for lease in leases {
+            if !self.timers.contains_key(&lease.number) {
+                self.add_timer(lease.number, lease.ttl_ms, context.now_ms());
             }
         }
     }
@@ -201,7 +208,7 @@ impl Leadership {
         for number in numbers {
             // A lease that is already ending is deleted without regard to time.
             let Some(timer) = self.timers.get_mut(number) else { continue };
-            if timer.expired_ms.is_some() || before.raft.table.lease_numbered(*number).is_none() {
+            if timer.expired_ms.is_some() || !has_timer(&before.raft.table, *number) {
                 continue;
             }
             timer.expired_ms = Some(context.now_ms());
@@ -228,7 +235,7 @@ impl Leadership {
             && due_ms <= context.now_ms()
         {
             self.queue.pop_first();
-            if state.raft.table.lease_numbered(number).is_none() {
+            if !has_timer(&state.raft.table, number) {
                 self.timers.remove(&number);
                 continue;
             }
@@ -310,14 +317,20 @@ impl Leadership {
     fn end_outage(&mut self, since_ms: u64, ended_ms: u64) {
         let (calm_from_ms, calm_until_ms) = self.last_calm;
         let was_calm = calm_until_ms + 2 * TICK_MS >= since_ms;
-        for timer in self.timers.values_mut() {
+        for (number, timer) in &mut self.timers {
             // After an earlier outage without a keep-alive since, the timer has only stood still.
-            let is_first_outage = was_calm && timer.renewed_ms >= calm_from_ms;
+            // So has that of a lease that lingers (protocol C24).
+            let is_first_outage =
+                was_calm && timer.renewed_ms >= calm_from_ms && !is_linger_timer(*number);
             let stopped_ms = timer.started_ms + at_least(ended_ms - since_ms);
             let resumed_ms = if is_first_outage { ended_ms } else { stopped_ms.min(ended_ms) };
             timer.started_ms = timer.started_ms.max(resumed_ms);
         }
     }
+}
+
+fn has_timer(table: &Table, number: u64) -> bool {
+    table.lease_numbered(number).is_some_and(|lease| lease.number == number)
 }
 
 /// Returns the leases that a request may renew. Creating a lease again also renews it.

@@ -57,7 +57,7 @@ impl CommittedLog {
             let (previous, proposal) = self.sent.get(&id)?;
             match proposal.as_ref().map(Proposal::decode) {
                 Some(Ok(LogCommand::Release { .. }) | Err(_)) => return None,
-                Some(Ok(it)) if it.writes().iter().any(|write| write.defers_release) => {
+                Some(Ok(it)) if it.commands().any(|command| command.options.defers_release) => {
                     return None;
                 }
                 Some(Ok(log_command)) => log_commands.push(log_command),

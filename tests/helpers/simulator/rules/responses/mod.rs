@@ -1,12 +1,10 @@
-//! Compares every response and watch event of `cp` with a model of the table, which applies the
+//! Compares every response and watch event of `cp` with the table's [`Model`], which applies the
 //! committed log.
 //!
 //! - [`log`]: the committed log, as it has crossed the network
-//! - [`model`]: the table at every revision
 //! - [`writes`], [`reads`], [`watches`]: the claims that each kind of response makes
 
 mod log;
-mod model;
 mod reads;
 mod watches;
 mod writes;
@@ -15,11 +13,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use quorate_api::{CredentialName, Mode, NodeId};
+use quorate_api::{Change, CredentialName, Entry, Mode, NodeId};
 use quorate_server::internals::raft::RaftInsight;
+use quorate_table::{
+    Table,
+    model::{Key, Model},
+};
 
 use self::log::CommittedLog;
-use self::model::Model;
 use self::watches::Watches;
 use self::writes::{SentWrite, Writes};
 use super::Rule;
@@ -144,7 +145,7 @@ impl CpResponses {
                     self.writes.note_applied(applied)?;
                 }
             }
-            let compared = self.model.compare(&insight.table, revision_before);
+            let compared = compare(&self.model, &insight.table, revision_before);
             compared.with_context(|| format!("server {id} has applied {applied} wrongly"))?;
         }
 
@@ -217,4 +218,36 @@ impl CpResponses {
             None => reads::check(&self.model, &arrival, response, revision),
         }
     }
+}
+
+/// Compares a server's table with the model, in all keys that have changed since a revision.
+fn compare(model: &Model, table: &Table, since: u64) -> anyhow::Result<()> {
+    let revision = model.revision();
+    ensure!(
+        table.revision() == revision,
+        "its revision is {} instead of {revision} (protocol C1)",
+        table.revision()
+    );
+    let waiters = model.waiters().len() as u64;
+    ensure!(table.waiters_len() == waiters, "it does not have {waiters} waiters (protocol C21)");
+
+    let changes = (since + 1..=revision).flat_map(|revision| model.changes(revision));
+    for changed in changes.filter_map(Change::entry) {
+        let found = table.entry_of(&changed.holder);
+        let expected = model.entry(&Key::of(&changed.holder), revision);
+        ensure!(found.as_ref() == expected, "it has {found:?} instead of {expected:?}");
+    }
+    Ok(())
+}
+
+/// Returns an entry as a response shows it unless it asks for large metadata.
+fn without_large_meta(entry: &Entry) -> Entry {
+    let mut entry = entry.clone();
+    entry.meta.omit_if_large();
+    entry
+}
+
+/// Returns the value of a header that is true or false.
+fn header_flag(request: &Request, name: &str) -> Option<bool> {
+    request.content.header(name).map(|value| value == "true")
 }

@@ -9,12 +9,12 @@ use quorate_api::{
     Entry, EntryBody, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token, batch,
     committed, lease, read,
 };
+use quorate_table::model::{Key, Model};
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-use super::Arrival;
-use super::model::{Key, Model};
 use super::watches::revision_of;
+use super::{Arrival, header_flag, without_large_meta};
 use crate::rules::wire::http::Response;
 
 const DEFAULT_LIMIT: usize = 100;
@@ -63,15 +63,30 @@ impl Reading<'_> {
         self.response.request.parameter(name)
     }
 
+    fn shows_hidden(&self) -> bool {
+        header_flag(&self.response.request, "quorate-hidden") == Some(true)
+    }
+
+    /// Returns an entry as this response has to show it, unless it is hidden. Only a lookup has
+    /// large metadata by default.
+    fn shown(&self, entry: &Entry, is_lookup: bool) -> Option<Entry> {
+        let has_large =
+            header_flag(&self.response.request, "quorate-large-meta").unwrap_or(is_lookup);
+        let entry = if has_large { entry.clone() } else { without_large_meta(entry) };
+        (!entry.hidden || self.shows_hidden()).then_some(entry)
+    }
+
     fn lookup(&self, key: Key) -> anyhow::Result<()> {
-        let current = self.model.entry(&key, self.revision);
+        let current = self.model.entry(&key, self.revision).and_then(|it| self.shown(it, true));
         let token = self.parameter("token").map(|text| Token::parse(Mode::Cp, text)).transpose()?;
-        let expected = match (current, token) {
-            (Some(entry), _) if token.is_none_or(|token| token == entry.token) => entry,
+        let expected = match (&current, token) {
+            (Some(entry), None) => entry,
+            (Some(entry), Some(token)) if token == entry.token && !entry.lingering => entry,
             (_, Some(_)) => {
-                return self.rejects(Rejection::TokenStale { current: current.cloned() });
+                let current = current.as_ref().map(without_large_meta);
+                return self.rejects(Rejection::TokenStale { current });
             }
-            (_, None) => return self.rejects(Rejection::NotFound),
+            (None, None) => return self.rejects(Rejection::NotFound),
         };
 
         ensure!(self.response.status == 200, "the true entry is {expected:?}");
@@ -90,8 +105,9 @@ impl Reading<'_> {
                 _ => continue,
             };
             let key = Key::Name(name.as_str().context("a name is a string")?.to_owned());
-            let expected = self.model.entry(&key, self.revision);
-            ensure!(found.as_ref() == expected, "the true entry of {name} is {expected:?}");
+            let expected =
+                self.model.entry(&key, self.revision).and_then(|it| self.shown(it, true));
+            ensure!(found == expected, "the true entry of {name} is {expected:?}");
         }
         Ok(())
     }
@@ -128,17 +144,19 @@ impl Reading<'_> {
         all: impl Iterator<Item = &'a Entry>,
     ) -> anyhow::Result<()> {
         let QueryResult::Entries { entries, next } = self.listed(query)? else { unreachable!() };
-        let cursor = |entry: &'a Entry| match &entry.holder {
-            Holder::Owner(name, _) => name.as_str(),
-            Holder::Member(_, member) => member.as_str(),
-        };
-        self.check_page(&entries, next, all.map(|entry| (cursor(entry), entry)))
+        let shown = Vec::from_iter(all.filter_map(|entry| self.shown(entry, false)));
+        let with_cursors = shown.iter().map(|entry| match &entry.holder {
+            Holder::Owner(name, _) => (name.as_str(), entry),
+            Holder::Member(_, member) => (member.as_str(), entry),
+        });
+        self.check_page(&entries, next, with_cursors)
     }
 
     fn groups(&self) -> anyhow::Result<()> {
         let mut counts = BTreeMap::<&str, u64>::new();
         let first = Key::Member(String::new(), String::new());
-        for entry in self.model.entries(first, |_| true, self.revision) {
+        let members = self.model.entries(first, |_| true, self.revision);
+        for entry in members.filter(|entry| !entry.hidden || self.shows_hidden()) {
             let Holder::Member(group, _) = &entry.holder else { unreachable!() };
             *counts.entry(group.as_str()).or_default() += 1;
         }
@@ -161,18 +179,30 @@ impl Reading<'_> {
     }
 
     fn lease(&self, id: &LeaseId) -> anyhow::Result<()> {
-        let info = match self.model.lease(id, self.arrival.lease_scope(), self.revision) {
-            Ok(info) => info,
-            Err(rejection) => return self.rejects(rejection),
+        let scope = self.arrival.lease_scope();
+        let lingering = self.model.lingering_lease(id, self.revision);
+        let info = match (self.model.lease(id, scope, self.revision), lingering) {
+            (Ok(info), _) => info,
+            (_, Some(info)) if self.shows_hidden() => {
+                if scope.is_some() && info.credential.as_ref() != scope {
+                    return self.rejects(Rejection::LeaseForeign);
+                }
+                info
+            }
+            (Err(rejection), _) => return self.rejects(rejection),
         };
         let status = lease::read_status(Mode::Cp, &self.response.content.body)?;
         ensure!(status.info == *info, "the true lease is {info:?}");
         ensure!(status.expires_in_ms <= info.ttl_ms, "the lease outlives its TTL (protocol C5)");
 
         // The cursors of this list are opaque, so only a first page can be compared.
-        let entries = self.model.entries_of(id, self.revision);
+        let has_large = header_flag(&self.response.request, "quorate-large-meta") == Some(true);
+        let shown =
+            |entry: &Entry| if has_large { entry.clone() } else { without_large_meta(entry) };
+        let entries =
+            Vec::from_iter(self.model.entries_of(id, self.revision).into_iter().map(shown));
         let len = if status.next.is_some() { status.entries.len() } else { entries.len() };
-        let is_right = status.entries.iter().eq(entries.iter().copied().take(len));
+        let is_right = status.entries.iter().eq(entries.iter().take(len));
         ensure!(is_right || self.parameter("after").is_some(), "the true entries are {entries:?}");
         Ok(())
     }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use quorate_api::{Change, Entry, Holder, Mode, WatchEvent, committed, event};
+use quorate_table::model::{Key, Model};
 
-use super::model::{Key, Model};
+use super::{header_flag, without_large_meta};
 use crate::rules::wire::http::{Request, Response, StreamEvent};
 
 #[derive(Default)]
@@ -57,7 +58,7 @@ impl OpenWatch {
                 self.check_nothing_skipped(model, request, revision - 1)?;
                 let expected = selected(request, model.changes(revision));
                 let of_entries = set.changes.iter().filter(|change| change.entry().is_some());
-                let sent = of_entries.map(as_in_model);
+                let sent = of_entries.map(as_sent);
                 ensure!(
                     sent.eq(expected.clone()),
                     "the true changes are {expected:?} (protocol C1)"
@@ -71,9 +72,10 @@ impl OpenWatch {
 
     fn check_state(&mut self, model: &Model, request: &Request, at: u64) -> anyhow::Result<()> {
         let all = model.entries(Key::Name(String::new()), |_| true, at);
-        let expected = Vec::from_iter(all.filter(|entry| selects(request, entry)));
+        let expected =
+            Vec::from_iter(all.filter(|entry| selects(request, entry)).map(without_large_meta));
         let state = std::mem::take(&mut self.state);
-        let is_right = state.iter().eq(expected.iter().copied());
+        let is_right = state == expected;
         ensure!(
             is_right,
             "the {} entries differ from the {} true ones",
@@ -111,18 +113,21 @@ fn selects(request: &Request, entry: &Entry) -> bool {
         ("group_prefix", Holder::Member(key, _)) => key.as_str().starts_with(value),
         _ => false,
     };
-    request.query.iter().any(matches) || !has_filter(request)
+    let is_shown = !entry.hidden || header_flag(request, "quorate-hidden") == Some(true);
+    is_shown && (request.query.iter().any(matches) || !has_filter(request))
 }
 
 /// Returns the changes of entries that a watch selects.
 fn selected(request: &Request, changes: &[Change]) -> Vec<Change> {
     let is_selected = |change: &&Change| change.entry().is_some_and(|it| selects(request, it));
-    changes.iter().filter(is_selected).cloned().collect()
+    changes.iter().filter(is_selected).map(as_sent).collect()
 }
 
-/// Removes the parts of a change that the model does not have.
-fn as_in_model(change: &Change) -> Change {
-    match change.clone() {
+/// Removes the parts of a change that either the model or a watch does not have.
+fn as_sent(change: &Change) -> Change {
+    let mut change = change.clone();
+    change.omit_large_meta();
+    match change {
         Change::Updated { entry, .. } => Change::Updated { entry, previous: None },
         Change::Ended { entry, reason, .. } => Change::Ended { entry, reason, cause: None },
         other => other,

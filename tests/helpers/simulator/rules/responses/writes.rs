@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, bail, ensure};
 use quorate_api::{
     Action, BatchBody, Condition, ConditionFields, CreateLeaseBody, CredentialName, Guard,
-    GuardBody, JoinBody, LeaseEpoch, LeaseId, Mode, NodeId, Outcome, RegisterBody, Rejection,
-    Token, UnixMillis, batch, committed, read,
+    GuardBody, JoinBody, LeaseEpoch, LeaseId, LeaseTerms, Mode, NodeId, Outcome, RegisterBody,
+    Rejection, Token, UnixMillis, batch, committed, read,
 };
-use quorate_table::{Command, Proposal};
+use quorate_table::model::{AppliedCommand, Key, Model};
+use quorate_table::{ActionOptions, Command, Proposal};
 
-use super::Arrival;
-use super::model::{AppliedCommand, Key, Model};
 use super::reads::{check_etag, rejection_in};
+use super::{Arrival, without_large_meta};
 use crate::rules::wire::http::{Request, Response};
 
 /// Identifies an action at the member that received it. Actions are too large to be kept.
@@ -36,14 +36,14 @@ pub struct SentWrite {
     is_batch: bool,
     /// The TTL of the lease that the server has to create for the entry (protocol H7).
     ttl_ms: Option<u64>,
-    /// True if the registration asks to wait in a queue (protocol C21).
-    waits: bool,
+    options: ActionOptions,
     epoch: Option<LeaseEpoch>,
     guards: Option<Vec<Guard>>,
 }
 
 struct LoggedCommand {
     fingerprint: Fingerprint,
+    options: ActionOptions,
     by: Option<CredentialName>,
     epoch: Option<LeaseEpoch>,
     guards: Option<Vec<Guard>>,
@@ -82,14 +82,13 @@ impl Writes {
         }
         let is_batch = request.route() == ["batch"];
         let epoch = request.content.header("quorate-epoch").and_then(|text| text.parse().ok());
-        let waits = request.content.header("quorate-wait").is_some();
+        let options = options_of(request);
         let guards = guards_of(request);
-        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, waits, epoch, guards })
+        Some(SentWrite { actions, fingerprints, is_batch, ttl_ms, options, epoch, guards })
     }
 
     pub fn note_applied(&mut self, applied: AppliedCommand<'_>) -> anyhow::Result<()> {
-        let AppliedCommand { command, by, epoch, guards, outcome, revision, has_changed_table } =
-            applied;
+        let AppliedCommand { command, write, mut outcome, revision, has_changed_table } = applied;
         let mut fingerprint = Fingerprint::of(command.node, &command.action);
         if !self.requested.contains(&fingerprint) {
             // The server has chosen the id of the lease.
@@ -99,13 +98,16 @@ impl Writes {
         if has_changed_table {
             self.spend(fingerprint).with_context(|| format!("revision {revision}: {outcome:?}"))?;
         }
-        // The response to a write omits large metadata.
-        let mut outcome = outcome;
-        outcome.entry_mut().into_iter().for_each(|entry| entry.meta.omit_if_large());
-        let by = by.cloned();
-        let epoch = epoch.cloned();
-        let guards = guards.map(<[Guard]>::to_vec);
-        self.logged.push(LoggedCommand { fingerprint, by, epoch, guards, outcome, revision });
+        outcome.omit_large_meta();
+        self.logged.push(LoggedCommand {
+            fingerprint,
+            options: command.options.clone(),
+            by: write.by.clone(),
+            epoch: write.epoch.clone(),
+            guards: write.guards.clone(),
+            outcome,
+            revision,
+        });
         Ok(())
     }
 
@@ -129,7 +131,9 @@ impl Writes {
         let problem = response.content.json();
         match problem["outcome"].as_str() {
             // A waiter may have joined its queue, and have left it again.
-            Some("not_applied") if write.waits && matches!(response.status, 409 | 410) => Ok(()),
+            Some("not_applied") if write.options.waits && matches!(response.status, 409 | 410) => {
+                Ok(())
+            }
             Some("unknown") if problem["code"] == "queued" => Ok(()),
             Some("not_applied") => write.fingerprints.iter().try_for_each(|it| self.spend(*it)),
             Some("unknown") => {
@@ -162,7 +166,8 @@ impl Writes {
             return Ok(());
         }
 
-        if let ([action], [outcome], true) = (&write.actions[..], &outcomes[..], write.waits)
+        if let ([action], [outcome], true) =
+            (&write.actions[..], &outcomes[..], write.options.waits)
             && is_true_of_waiter(model, action, outcome, revision)
         {
             return Ok(());
@@ -219,7 +224,12 @@ impl Writes {
             bail!("the log has no such command at this revision (protocol C1 and C9)");
         };
 
-        let has_outcomes = |row: &&[LoggedCommand]| row.iter().map(|it| &it.outcome).eq(outcomes);
+        // A guarded batch reports only the rejection that has aborted its other commands.
+        let is_claimed = |(logged, claimed): (&LoggedCommand, &Outcome)| match claimed {
+            Outcome::Rejected(_) if logged.outcome == Outcome::Rejected(Rejection::Aborted) => true,
+            _ => logged.outcome == *claimed,
+        };
+        let has_outcomes = |row: &&[LoggedCommand]| row.iter().zip(outcomes).all(is_claimed);
         ensure!(
             rows.iter().any(has_outcomes),
             "the true outcomes are {:?} (protocol C6)",
@@ -228,6 +238,8 @@ impl Writes {
 
         let has_epoch = |row: &&[LoggedCommand]| row[0].epoch == write.epoch;
         ensure!(rows.iter().any(has_epoch), "the log has another epoch (protocol C6)");
+        let has_options = |row: &&[LoggedCommand]| row[0].options == write.options;
+        ensure!(rows.iter().any(has_options), "the log has the options {:?}", first[0].options);
         let has_guards = |row: &&[LoggedCommand]| row[0].guards == write.guards;
         ensure!(rows.iter().any(has_guards), "the log has other guards (protocol C22)");
 
@@ -246,7 +258,8 @@ impl Writes {
 /// takes from a read if the request is a repetition, or if it has waited (protocol C21).
 fn is_true_of_waiter(model: &Model, action: &Action, outcome: &Outcome, revision: u64) -> bool {
     let Action::Register { name, owner, lease: Some(lease), .. } = action else { return false };
-    let entry = model.entry(&Key::Name(name.to_string()), revision);
+    let entry = model.entry(&Key::Name(name.to_string()), revision).map(without_large_meta);
+    let entry = entry.as_ref();
     let has_name = entry.is_some_and(|entry| entry.is_held_by(owner, lease));
 
     match outcome {
@@ -264,8 +277,8 @@ fn is_true_of_waiter(model: &Model, action: &Action, outcome: &Outcome, revision
 /// Checks the rejection of a request with `ttl_ms`, which the server may take from a read.
 fn check_poll(model: &Model, rejection: &Rejection, revision: u64) -> anyhow::Result<()> {
     if let Rejection::NameTaken { current } | Rejection::NameExists { current } = rejection {
-        let expected = model.entry(&Key::of(&current.holder), revision);
-        ensure!(expected == Some(current), "the true entry is {expected:?} (protocol C2)");
+        let expected = model.entry(&Key::of(&current.holder), revision).map(without_large_meta);
+        ensure!(expected.as_ref() == Some(current), "the true entry is {expected:?} (protocol C2)");
     }
     Ok(())
 }
@@ -345,6 +358,20 @@ fn parse(request: &Request, arrival: &Arrival) -> Option<(Vec<Action>, Option<u6
         _ => return None,
     };
     Some((vec![action], None))
+}
+
+fn options_of(request: &Request) -> ActionOptions {
+    let body = request.content.json();
+    let linger_ms = body["linger_ms"].as_u64();
+    let heir = body["heir"].as_str().and_then(|heir| heir.parse().ok());
+    let has_terms = linger_ms.is_some() || heir.is_some();
+    ActionOptions {
+        keeps_metadata: request.parameter("keep_meta") == Some("true"),
+        waits: request.content.header("quorate-wait").is_some(),
+        hides_member: request.parameter("hidden") == Some("true"),
+        terms: has_terms.then(|| LeaseTerms { linger_ms: linger_ms.unwrap_or(0), heir }),
+        ..ActionOptions::default()
+    }
 }
 
 fn guards_of(request: &Request) -> Option<Vec<Guard>> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use quorate_api::Mode;
+use quorate_api::{META_LEN_MAX, Mode};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::{Value, json};
@@ -29,10 +29,17 @@ const LEFT_OUT: [&str; 4] = [
     // `clients/revocations.rs` changes the credentials, and keeps the access tokens valid.
     "/v1/credentials",
 ];
-/// The inputs that it leaves out, because the model has no lingering leases or hidden members.
-const LEFT_OUT_INPUTS: [&str; 3] = ["linger_ms", "heir", "hidden"];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 5] = ["forward", "guards", "keep_meta", "quorate-epoch", "quorate-wait"];
+const ONLY_IN_CP: [&str; 8] = [
+    "forward",
+    "guards",
+    "keep_meta",
+    "hidden",
+    "linger_ms",
+    "heir",
+    "quorate-epoch",
+    "quorate-wait",
+];
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -89,7 +96,6 @@ impl Feature {
         }
         let foreign: &[&str] = if self.mode == Mode::Cp { &ONLY_IN_AP } else { &ONLY_IN_CP };
         inputs.retain(|input| !foreign.contains(&input.name));
-        inputs.retain(|input| !LEFT_OUT_INPUTS.contains(&input.name));
         inputs
     }
 
@@ -136,7 +142,10 @@ impl RequestSource {
         self.count += 1;
         let mut feature = self.features[self.count / 2 % self.features.len()];
         if self.count % 2 == 1 {
-            let is_write = |it: &&Feature| it.method == "put" || it.path.ends_with("/batch");
+            let is_write = |it: &&Feature| {
+                let sets_terms = matches!(it.option, "linger_ms" | "heir");
+                it.method == "put" || it.path.ends_with("/batch") || sets_terms
+            };
             let writes = Vec::from_iter(self.features.iter().filter(is_write));
             feature = Feature { option: "", ..**writes.choose(&mut self.random).unwrap() };
         }
@@ -159,6 +168,9 @@ impl RequestSource {
         if feature.method == "put" && values.contains_key("ttl_ms") {
             values.remove("lease");
             values.remove("quorate-epoch");
+        }
+        if values.get("meta").is_some_and(|(_, meta)| meta.to_string().len() > META_LEN_MAX) {
+            values.insert("quorate-large-meta", ("header", json!(true)));
         }
         if values.contains_key("r") {
             values.insert("consistency", ("query", json!("quorum")));
@@ -184,7 +196,9 @@ impl RequestSource {
             "group" | "group_prefix" => json!(PREFIX),
             "owner" | "message" => json!(pick(random, &["alice", "bob"])),
             "meta" => {
-                let len = pick(random, &[0, 0, 0, 0, LARGE_LEN]);
+                let may_be_large = mode == Mode::Cp && path.contains("/names/");
+                let longest = if may_be_large { META_LEN_MAX } else { 0 };
+                let len = pick(random, &[0, 0, 0, 0, LARGE_LEN, longest]);
                 json!({ "count": self.count, "padding": "x".repeat(len) })
             }
             "commands" => {
@@ -227,8 +241,12 @@ impl RequestSource {
             "forward" => json!("redirect"),
             "include" => json!("hidden"),
             "target" => json!(pick(random, &["names", "members"])),
-            "quorate-hidden" | "quorate-large-meta" => json!(random.random::<bool>()),
-            "reserve" | "keep_meta" => json!(false),
+            "quorate-hidden" | "quorate-large-meta" | "hidden" | "keep_meta" => {
+                json!(random.random::<bool>())
+            }
+            "linger_ms" => json!(pick(random, &[0, 1_500, 6_000])),
+            "heir" => json!("heir"),
+            "reserve" => json!(false),
             "takeover" | "initial" | "dry_run" | "allow_unsure" | "quorate-heartbeats" => {
                 json!(true)
             }
