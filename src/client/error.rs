@@ -66,7 +66,7 @@ impl Error {
     /// a quorum. This does not imply that the command is idempotent.
     pub fn is_transient(&self) -> bool {
         match self.cause() {
-            None | Some(Cause::Rejected { .. }) => false,
+            None | Some(Cause::Rejected { .. } | Cause::Outdated) => false,
             Some(_) => true,
         }
     }
@@ -192,6 +192,9 @@ pub enum Cause {
     /// The response does not conform to the API. It may come from another program.
     #[error("cannot read the response: {0}")]
     InvalidResponse(String),
+    /// The servers lack a feature that the request needs.
+    #[error("too old for this client: upgrade all servers, and run `quorate cluster upgrade`")]
+    Outdated,
 }
 
 impl Cause {
@@ -225,7 +228,7 @@ impl Cause {
             // a leader.
             Cause::Rejected { .. } if self.is_local_rejection() => 4,
             Cause::Server(_) => 5,
-            Cause::Rejected { .. } => 6,
+            Cause::Rejected { .. } | Cause::Outdated => 6,
         }
     }
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::entries::{IntoIdent, ident};
-use crate::error::{Cause, Error};
+use crate::error::{Cause, Causes, Error};
 use crate::event::MoveReason;
 use crate::transport::call::Call;
 use crate::transport::options::deadline_in;
@@ -20,8 +20,7 @@ impl Client {
     /// the client may not read has an error of its own.
     ///
     /// Up to 1,000 names are read in one request, at one revision, and each further 1,000 have
-    /// their own request and timeout. Names are read separately beyond 1 MiB of metadata, and from
-    /// a server of release 0.6.0.
+    /// their own request and timeout. Names are read separately beyond 1 MiB of metadata.
     ///
     /// # Errors
     ///
@@ -36,8 +35,14 @@ impl Client {
             let deadline = deadline_in(self.options().timeout);
             let found = match self.look_up(names, deadline).await {
                 Ok(found) => found,
-                Err(error) if is_unsupported(&error) => vec![None; names.len()],
-                Err(error) => return Err(error),
+                Err(error) => match error.cause() {
+                    // The names are too long for one request.
+                    Some(Cause::Rejected { code: Code::TooLarge, .. }) => vec![None; names.len()],
+                    Some(Cause::Rejected { code: Code::NoSuchRoute, .. }) => {
+                        return Err(Error::NoResponse(Causes::of("the cluster", Cause::Outdated)));
+                    }
+                    _ => return Err(error),
+                },
             };
 
             // A name without a result is asked for alone. If it is forbidden, that also asks the
@@ -87,9 +92,4 @@ impl Client {
     fn until(&self, deadline: Instant) -> Self {
         self.with_timeout(deadline.saturating_duration_since(Instant::now()))
     }
-}
-
-/// Returns whether a server lacks the route, or the names are too long for one request.
-fn is_unsupported(error: &Error) -> bool {
-    matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute | Code::TooLarge, .. }))
 }

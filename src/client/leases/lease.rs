@@ -201,8 +201,8 @@ impl Lease {
         Ok(self.bind(action).await?.granted)
     }
 
-    /// `cp`: joins like [`Lease::join`], as a member that only [`Client::with_hidden`] returns. It
-    /// needs cluster version 4. After an error, the member may still be shown.
+    /// `cp`: joins like [`Lease::join`], as a member that only [`Client::with_hidden`] returns.
+    /// After an error, the member may still be shown.
     pub async fn join_hidden(
         &self,
         group: impl IntoIdent<Group>,
@@ -214,19 +214,14 @@ impl Lease {
         Ok(self.bind(action).await?.granted)
     }
 
-    /// Returns whether the lease is in `cp`, and its cluster is known to have version 4.
-    pub fn supports_terms(&self) -> bool {
-        self.own_lease().has_incarnation()
-    }
-
-    /// Sets what becomes of the entries when the current lease ends, and returns that lease's id. A
-    /// replacement has no terms. This needs [`Lease::supports_terms`].
+    /// `cp`: sets what becomes of the entries when the current lease ends, and returns that lease's
+    /// id. A replacement has no terms.
     pub async fn set_terms(&self, terms: &LeaseTerms) -> Result<LeaseId, Error> {
         let lease = self.own_lease();
         let ttl_ms = self.ttl().as_millis() as u64;
         let action =
             Action::CreateLease { lease: Some(lease.id.clone()), ttl_ms, credential: None };
-        let call = Call::create_lease_with_terms(&action, terms).under(&lease, Mode::Cp, &action);
+        let call = Call::create_lease_with_terms(&action, terms).under(&lease, &action);
         match self.renewer.client.call(call).await?.value {
             Outcome::LeaseHeld { lease, .. } => Ok(lease),
             other => Err(unexpected_outcome(other)),

@@ -106,11 +106,10 @@ impl LeaseRenewer {
     pub async fn resume(client: &Client, id: &LeaseId, ttl: Duration) -> Result<Self, Error> {
         let sent = client.env().now();
         let reply = client.call(Call::keep_alive_reply(client.mode(), id, &[], &[])).await?;
-        let own = OwnLease::new(id.clone());
-        own.confirm(&reply.provenance);
+        let renewed = reply.value.map_err(Error::rejected)?;
 
-        let reply = reply.value.map_err(Error::rejected)?;
-        let validity = LeaseValidity::new(sent, Duration::from_millis(reply.expires_in_ms));
+        let own = OwnLease::confirmed(id.clone(), client.mode(), &reply.provenance)?;
+        let validity = LeaseValidity::new(sent, Duration::from_millis(renewed.expires_in_ms));
         let lease = NewLease { own, ttl, validity, unsure_server: None };
         Ok(Self::new(client, lease, Recovery::BindAgain))
     }
@@ -225,15 +224,10 @@ impl LeaseRenewer {
         let call = match purpose {
             _ if is_hidden => Call::execute(mode, &action)
                 .amended(|request| request.path.push_str("&hidden=true"))
-                .under(to, mode, &action),
-            // A cluster has queues if it enforces epochs.
-            Purpose::Wait(wait) if mode == Mode::Cp && to.may_resend(mode, &action) => {
-                Call::register_in_turn(&action, to, wait)
-            }
-            Purpose::Bind | Purpose::Wait(_) => {
-                Call::execute(mode, &action).under(to, mode, &action)
-            }
-            Purpose::Restore => Call::restore(mode, &action).under(to, mode, &action),
+                .under(to, &action),
+            Purpose::Wait(wait) if mode == Mode::Cp => Call::register_in_turn(&action, to, wait),
+            Purpose::Bind | Purpose::Wait(_) => Call::execute(mode, &action).under(to, &action),
+            Purpose::Restore => Call::restore(mode, &action).under(to, &action),
         };
         let result = client.call(call).await.and_then(granted);
 
@@ -348,8 +342,7 @@ impl NewLease {
         // The deadline counts from before the request, because the response may be delayed.
         let sent = client.env().now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl, Resend::Hedged).await?;
-        let own = OwnLease::new(reply.value.lease);
-        own.confirm(&reply.provenance);
+        let own = OwnLease::confirmed(reply.value.lease, client.mode(), &reply.provenance)?;
         Ok(Self {
             own,
             ttl: reply.value.ttl,

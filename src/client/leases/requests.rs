@@ -93,7 +93,7 @@ impl Client {
         lease: &OwnLease,
         action: &Action,
     ) -> Result<Reply<Outcome>, Error> {
-        self.call(Call::execute(self.mode(), action).under(lease, self.mode(), action)).await
+        self.call(Call::execute(self.mode(), action).under(lease, action)).await
     }
 
     /// Revokes a lease that this client has kept alive.

@@ -2,8 +2,8 @@
 //!
 //! A candidate creates a lease, and tries to register the name under it. If the name is taken in
 //! `cp`, the servers put the candidate into the name's queue, and it repeats its request until they
-//! grant the name (protocol C21). `ap` has no queues, and neither has a cluster before version 4.
-//! There, the candidate watches the name until it looks free, and tries again.
+//! grant the name (protocol C21). `ap` has no queues. There, the candidate watches the name until
+//! it looks free, and tries again.
 //!
 //! The winner gets a [`HeldEntry`], whose deadline is that of its lease.
 
@@ -11,7 +11,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, DeleteOutcome, Filter, Guard, Holder, Meta, Mode, Name, Owner, Rejection, Token,
+    Action, DeleteOutcome, Filter, Guard, Holder, Meta, Name, Owner, Rejection, Token,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -26,9 +26,6 @@ use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 /// The time for which one request waits in the queue. A server that has fallen silent delays the
 /// candidate by about this long.
 const QUEUE_WAIT: Duration = Duration::from_secs(3);
-/// `cp`: the time that a candidate waits on a watch before it tries to register again, in case the
-/// watch's server is lagging.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// `ap`: the time that a candidate waits before claiming a name that is missing on an unsure server
 /// (one that may lack live entries). After a restart of all servers, a live holder registers again
 /// within this time.
@@ -231,11 +228,10 @@ impl Election {
         let filter = Filter { names: vec![self.name.clone()], ..Filter::default() };
         let mut watch = self.client.watch(filter).with_state();
 
-        // The time at which to try again even if the watch still shows an owner. `ap` has no fixed
+        // The time at which to try again even if the watch still shows an owner. There is no fixed
         // timeout, because it could expire while all servers restart, and this candidate would then
         // take the name from a live holder.
-        let is_ap = self.client.mode() == Mode::Ap;
-        let mut retry_at = if is_ap { None } else { Some(Instant::now() + WATCH_TIMEOUT) };
+        let mut retry_at = None;
         let mut was_taken = false;
         loop {
             let update = tokio::select! {
@@ -255,10 +251,7 @@ impl Election {
                 break;
             }
             was_taken |= is_taken;
-
-            if is_ap {
-                retry_at = return_deadline(retry_at, &update, &watch);
-            }
+            retry_at = return_deadline(retry_at, &update, &watch);
         }
 
         // The watch's server disagrees with the one that rejected the name. Avoid a busy loop.

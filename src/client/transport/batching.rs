@@ -46,8 +46,6 @@ const TIMEOUT_STEP_MS: u128 = 10;
 /// A batch times out this long before its earliest attempt does, because only the batch's task
 /// knows whether anything was sent.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
-/// The time for which a server without the route for several names gets single lookups.
-const MISSING_ROUTE_PAUSE: Duration = Duration::from_secs(60);
 
 /// What an attempt asks for, if it may share a request.
 #[derive(Clone, Copy, Debug)]
@@ -214,8 +212,6 @@ impl BatchRoute {
 #[derive(Debug, Default)]
 pub(super) struct BatchQueues {
     queues: Mutex<HashMap<QueueKey, BatchQueue>>,
-    /// The time until which the server is assumed to lack the lookup of several names.
-    lacks_lookup_until: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -316,7 +312,7 @@ impl BatchQueues {
         let mut options = options.clone();
 
         let key = QueueKey::of(batchable, &request, options.timeout);
-        let place = key.and_then(|key| self.enter(server, key, batchable, deadline, &options));
+        let place = key.map(|key| self.enter(server, key, batchable, deadline, &options));
         let _counted = match place {
             None => None,
             Some(QueuePlace::Alone(counted)) => Some(counted),
@@ -340,7 +336,7 @@ impl BatchQueues {
         server.send(request, &options).await
     }
 
-    /// Decides how an attempt is sent. Returns `None` if the server does not support its batch.
+    /// Decides how an attempt is sent.
     fn enter(
         self: &Arc<Self>,
         server: &impl BatchServer,
@@ -348,19 +344,13 @@ impl BatchQueues {
         batchable: Batchable,
         deadline: Instant,
         options: &CallOptions,
-    ) -> Option<QueuePlace> {
+    ) -> QueuePlace {
         let mut queues = self.queues.lock();
         let queue = queues.entry(key.clone()).or_default();
         let counted = || CountedRequest { owner: self.clone(), key };
         if queue.requests < SINGLE_REQUESTS_MAX {
             queue.requests += 1;
-            return Some(QueuePlace::Alone(counted()));
-        }
-
-        if matches!(batchable, Batchable::Lookup(..))
-            && self.lacks_lookup_until.lock().is_some_and(|until| Instant::now() < until)
-        {
-            return None;
+            return QueuePlace::Alone(counted());
         }
 
         let (sender, result) = oneshot::channel();
@@ -396,7 +386,7 @@ impl BatchQueues {
         if let Some(released) = new_batch {
             tokio::spawn(self.clone().run_batch(server.clone(), counted(), released));
         }
-        Some(QueuePlace::InBatch(result))
+        QueuePlace::InBatch(result)
     }
 
     /// Waits until a batch is released, sends it, and gives each attempt its result.
@@ -436,7 +426,7 @@ impl BatchQueues {
                 () = all_cancelled(&mut attempts) => return,
             }
         };
-        let results = self.split_response(route, response, attempts.len());
+        let results = Self::split_response(route, response, attempts.len());
 
         // End the request before the callers continue, or a lone one could wait for it.
         drop(counted);
@@ -447,7 +437,6 @@ impl BatchQueues {
 
     /// Returns the result of each of the `count` attempts of a batch.
     fn split_response(
-        &self,
         route: &BatchRoute,
         response: Result<Response, CommandError>,
         count: usize,
@@ -455,11 +444,6 @@ impl BatchQueues {
         let response = match response {
             Ok(response) if response.status == 200 && *route != BatchRoute::Probe => response,
             Ok(response) if route.calls_for_single_requests(&response) => {
-                // A server of release 0.6.0 lacks the route, and a proxy may not pass it on.
-                if matches!((route, response.status), (BatchRoute::Lookup { .. }, 403..=405)) {
-                    let until = Instant::now() + MISSING_ROUTE_PAUSE;
-                    *self.lacks_lookup_until.lock() = Some(until);
-                }
                 return vec![Ok(None); count];
             }
             common => return vec![common.map(Some); count],

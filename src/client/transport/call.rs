@@ -154,8 +154,8 @@ impl<'a, T, E> Call<'a, T, E> {
     }
 
     /// Makes the call of this action a write under a lease, which fails over if that is safe.
-    pub(crate) fn under(self, lease: &'a OwnLease, mode: Mode, action: &Action) -> Self {
-        let resend = Resend::if_idempotent(lease.may_resend(mode, action));
+    pub(crate) fn under(self, lease: &'a OwnLease, action: &Action) -> Self {
+        let resend = Resend::if_idempotent(lease.may_resend(action));
         Self { resend, lease: Some(lease), ..self }
     }
 
@@ -173,7 +173,7 @@ impl<'a, T, E> Call<'a, T, E> {
     }
 
     /// Makes the registrations and joins of a write in `cp` keep the metadata, if their owner or
-    /// member already has the entry. Before cluster version 4, and in `ap`, that is malformed.
+    /// member already has the entry. In `ap`, that is malformed.
     pub fn keeping_meta(self) -> Self
     where
         E: 'a,
@@ -209,7 +209,6 @@ impl<'a> Call<'a, (), ()> {
     }
 
     /// Executes a `CreateLease` in `cp`, which gives these terms to a new or an existing lease.
-    /// Before cluster version 4, the request is rejected as malformed or of the wrong shape.
     pub fn create_lease_with_terms(
         action: &'a Action,
         terms: &'a LeaseTerms,

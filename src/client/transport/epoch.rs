@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use quorate_api::{Action, LeaseEpoch, LeaseId, Mode, Provenance};
 
+use crate::error::{Cause, Causes, Error};
+
 /// A lease that this client keeps alive.
 ///
 /// Both numbers only grow, and the epoch is higher than that of every abandoned attempt. A write
@@ -17,7 +19,7 @@ use quorate_api::{Action, LeaseEpoch, LeaseId, Mode, Provenance};
 pub(crate) struct OwnLease {
     pub id: LeaseId,
     /// The latest revision at which the lease is known to have been alive. It is 0, and no epoch is
-    /// sent, until a server shows that its cluster enforces epochs.
+    /// sent, in `ap` and for a previous lease that is only revoked.
     incarnation: AtomicU64,
     epoch: AtomicU64,
 }
@@ -27,14 +29,21 @@ impl OwnLease {
         Self { id, incarnation: AtomicU64::new(0), epoch: AtomicU64::new(0) }
     }
 
+    /// Returns the lease that a response has created or renewed. Fails in a `cp` cluster that would
+    /// ignore the lease's epochs, because a late attempt could then undo a later write.
+    pub fn confirmed(id: LeaseId, mode: Mode, provenance: &Provenance) -> Result<Self, Error> {
+        if mode == Mode::Cp && provenance.incarnation.is_none() {
+            return Err(Error::NotApplied(Causes::of("the cluster", Cause::Outdated)));
+        }
+
+        let lease = Self::new(id);
+        lease.confirm(provenance);
+        Ok(lease)
+    }
+
     /// Takes the incarnation from a response that has created or renewed the lease.
     pub fn confirm(&self, provenance: &Provenance) {
         self.incarnation.fetch_max(provenance.incarnation.unwrap_or(0), SeqCst);
-    }
-
-    /// Returns whether a server has shown that its cluster has version 4.
-    pub fn has_incarnation(&self) -> bool {
-        self.incarnation.load(SeqCst) > 0
     }
 
     /// Returns a number that grows whenever an attempt is abandoned.
@@ -43,13 +52,10 @@ impl OwnLease {
     }
 
     /// Returns whether an action under this lease may be sent again after an abandoned attempt.
-    pub fn may_resend(&self, mode: Mode, action: &Action) -> bool {
-        // `ap` repairs the effect of a late attempt instead. A late revocation needs neither,
-        // because no later lease gets the same random id.
-        let is_protected = self.has_incarnation()
-            || mode == Mode::Ap
-            || matches!(action, Action::RevokeLease { .. });
-        action.retry_is_safe() || (is_protected && action.retry_is_safe_under(&self.id))
+    pub fn may_resend(&self, action: &Action) -> bool {
+        // In `cp`, the epoch shuts out a late attempt, and `ap` repairs its effect. A late
+        // revocation needs neither, because no later lease gets the same random id.
+        action.retry_is_safe_under(&self.id)
     }
 
     pub fn begin_attempt(&self) -> LeaseAttempt<'_> {
@@ -67,7 +73,7 @@ pub(crate) struct LeaseAttempt<'a> {
 }
 
 impl LeaseAttempt<'_> {
-    /// Returns the epoch to send, if the cluster enforces epochs.
+    /// Returns the epoch to send, if the lease has an incarnation.
     pub fn header(&self) -> Option<LeaseEpoch> {
         match self.lease.incarnation.load(SeqCst) {
             0 => None,
@@ -91,5 +97,25 @@ impl Drop for LeaseAttempt<'_> {
         if !self.is_settled {
             self.lease.epoch.fetch_max(self.epoch.saturating_add(1), SeqCst);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c6_only_a_lease_in_cp_needs_an_incarnation() {
+        let confirm = |mode, incarnation| {
+            let provenance = Provenance { incarnation, ..Provenance::default() };
+            OwnLease::confirmed("a".parse().unwrap(), mode, &provenance)
+        };
+        assert_eq!(confirm(Mode::Ap, None).unwrap().begin_attempt().header(), None);
+        assert!(confirm(Mode::Cp, Some(7)).unwrap().begin_attempt().header().is_some());
+
+        // A campaign has to fail with the advice, instead of waiting forever.
+        let error = confirm(Mode::Cp, None).unwrap_err();
+        assert!(!error.is_transient());
+        assert!(error.to_string().contains("`quorate cluster upgrade`"), "{error}");
     }
 }

@@ -171,8 +171,7 @@ pub(super) fn query(mode: Mode, query: &Query, options: &CallOptions) -> Prepare
     PreparedRequest { headers: scope_headers(mode, options), ..PreparedRequest::get(path) }
 }
 
-/// Returns the headers that select what a read in `cp` returns. A server of 0.6.0 ignores them, and
-/// has nothing that they could select.
+/// Returns the headers that select what a read in `cp` returns.
 pub(crate) fn scope_headers(mode: Mode, options: &CallOptions) -> Vec<(HeaderName, String)> {
     let hidden = options.include_hidden.then_some(true);
     let flags = [(HIDDEN, hidden), (LARGE_META, options.large_meta)].into_iter();

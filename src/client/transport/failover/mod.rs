@@ -369,6 +369,7 @@ pub(crate) fn is_temporary(cause: &Cause) -> bool {
         | Cause::TimedOut
         | Cause::InvalidResponse(_)
         | Cause::Server(_) => true,
+        Cause::Outdated => false,
         Cause::Rejected { code, .. } => match code.row().kind {
             CodeKind::Deferral | CodeKind::Failure => true,
             CodeKind::Rejection | CodeKind::RequestError => false,

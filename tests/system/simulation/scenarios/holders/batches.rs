@@ -7,7 +7,7 @@ use quorate_api::{Code, Consistency, Mode, Rejection};
 use quorate_client::{AccessToken, Call, Cause, Client, Error};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::interceptor::Handling::{Delay, Forward, Hold, Ignore, NoSuchRoute, Reset};
+use super::interceptor::Handling::{Delay, Hold, Ignore, NoSuchRoute, Reset};
 use super::interceptor::{Interceptor, Request};
 use super::{LONG_TTL, SECOND, with_one_node};
 use crate::credentials::{self, MODEST, access_token};
@@ -232,26 +232,18 @@ fn h13_a_cancelled_write_in_a_late_batch_undoes_nothing() {
 }
 
 #[test]
-fn h13_a_server_without_the_lookup_of_several_names_gets_single_lookups() {
+fn h13_a_server_without_the_route_gets_single_lookups_and_only_whereis_each_fails() {
     with_one_node(async |nodes, test| {
         let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
         let names = names("job", 10);
         register_all(&client, &names).await;
         network.disturb(NoSuchRoute, |request| request.is("POST", "/lookup"));
 
-        for batches in [1, 0] {
-            assert_eq!(look_up_all(&client, &names).await, names);
-            assert_eq!(count_requests(&network), (10, batches));
-        }
-        let each = client.whereis_each(names.iter().map(String::as_str)).await.unwrap();
-        let owners = each.into_iter().map(|it| it.unwrap().unwrap().holder_text().to_owned());
-        assert_eq!(Vec::from_iter(owners), names);
+        assert_eq!(look_up_all(&client, &names).await, names);
+        assert_eq!(count_requests(&network), (10, 1));
 
-        // The server is upgraded.
-        network.set_rule(|_| Forward);
-        sleep(61 * SECOND).await;
-        look_up_all(&client, &names).await;
-        assert_eq!(count_requests(&network), (2, 1));
+        let error = client.whereis_each(names.iter().map(String::as_str)).await.unwrap_err();
+        assert_eq!(error.cause(), Some(&Cause::Outdated));
     });
 }
 
