@@ -56,9 +56,9 @@ impl ApiError {
     /// result would keep an alert green forever.
     pub fn unknown_failures(own_node: &str) -> Self {
         let reason = format!(
-            "Quorate's agent knows the critical checks of other machines only in cp, after \
-             `quorate cluster upgrade`: alert on the metric quorate_agent_critical_checks of all \
-             agents, or ask each agent for its own node, here health/node/{own_node}"
+            "Quorate's agent knows the critical checks of other machines only in cp: alert on the \
+             metric quorate_agent_critical_checks of all agents, or ask each agent for its own \
+             node, here health/node/{own_node}"
         );
         Self::new(501, reason)
     }
@@ -75,10 +75,6 @@ impl ApiError {
     /// Returns the error for a server's response that does not match the request.
     pub fn unexpected(response: &impl Debug) -> Self {
         Self::new(500, format!("a server's response does not match the request: {response:?}"))
-    }
-
-    pub fn is_bad_request(&self) -> bool {
-        self.status == 400
     }
 
     /// Returns whether the same request may succeed later.

@@ -12,8 +12,9 @@
 //! after 35 s     its keys are unlocked, or deleted
 //! ```
 //!
-//! No lease lingers in `ap`, or before cluster version 4. There the lock delay is a part of the
-//! lease's TTL, and a session has *lapsed* when only that part is left.
+//! No lease lingers in `ap`. There the lock delay is a part of the lease's TTL, and a session has
+//! *lapsed* when only that part is left. `cp` may hold such sessions too, because a client can
+//! renew a session for years, through any number of upgrades.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -56,24 +57,10 @@ pub(super) async fn create(
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let settings = read_settings(&request.body)?;
+    let lingers = api.client.mode() == Mode::Cp;
+    let settings = SessionSettings { lingers, ..read_settings(&request.body)? };
     let registry = api.registry(&request.token);
 
-    let lingers = api.client.mode() == Mode::Cp;
-    let id = match create_lease(&registry, SessionSettings { lingers, ..settings }).await {
-        // The cluster has not been upgraded yet.
-        Err(error) if lingers && error.is_bad_request() => {
-            create_lease(&registry, settings).await?
-        }
-        result => result?,
-    };
-    Ok(request.json(&json!({ "ID": id.to_string() })))
-}
-
-async fn create_lease(
-    registry: &Registry<'_>,
-    settings: SessionSettings,
-) -> Result<SessionId, ApiError> {
     let id = SessionId::random(settings);
     let ttl_ms = settings.lease_ttl().as_millis() as u64;
     let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
@@ -83,7 +70,9 @@ async fn create_lease(
         None => registry.execute(&action).await?,
     };
     match outcome {
-        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => Ok(id),
+        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+            Ok(request.json(&json!({ "ID": id.to_string() })))
+        }
         other => Err(ApiError::unexpected(&other)),
     }
 }

@@ -14,7 +14,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -42,24 +41,18 @@ const LEASE_ID_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent joins or leaves.
 const CONCURRENCY: usize = 16;
 
-/// The state that the publishers share about leases that linger.
-#[derive(Debug)]
-pub(super) struct Lingering {
-    /// False in `ap`, and while the cluster is known to lack version 4.
-    pub is_supported: AtomicBool,
-    /// True once the agent is about to stop. It waits until all receivers are dropped.
-    pub stopping: watch::Sender<bool>,
-}
-
 /// Publishes the members of an access token, until it has none. A lease with members is never
 /// revoked: the next incarnation of the agent, or another access token, takes them over without a
 /// gap.
+///
+/// `stopping` is true once the agent is about to stop. The agent waits until all its receivers are
+/// dropped.
 pub(super) async fn publish(
     client: Client,
     token: AccessToken,
     wanted: watch::Receiver<Arc<WantedMembers>>,
     leases: watch::Sender<Vec<SavedLease>>,
-    lingering: Arc<Lingering>,
+    stopping: watch::Sender<bool>,
 ) {
     let client = client.with_access_token(&token);
     let previous_id = saved_lease_id(&leases, &token);
@@ -77,7 +70,7 @@ pub(super) async fn publish(
         let is_empty = tokio::select! {
             is_empty = publisher.run() => is_empty,
             () = keep_saving_lease_id(&leases, &token, &lease) => false,
-            () = keep_lingering(&lease, &lingering), if mode == Mode::Cp => false,
+            () = keep_lingering(&lease, &stopping), if mode == Mode::Cp => false,
         };
 
         // `ap` may still apply an abandoned join, which nobody would delete (protocol C6). Any
@@ -145,29 +138,24 @@ async fn delete_lingering(
 
 /// Makes the lease and each of its replacements linger, until the agent stops in an orderly way. A
 /// machine that is shut down for good must not raise alerts. Never returns.
-async fn keep_lingering(lease: &Lease, lingering: &Lingering) {
+async fn keep_lingering(lease: &Lease, stopping: &watch::Sender<bool>) {
     let terms = LeaseTerms { linger_ms: LINGER.as_millis() as u64, heir: None };
     let keeping = async {
         let mut with_terms = None;
         loop {
-            if lease.remaining() > Duration::ZERO {
-                lingering.is_supported.store(lease.supports_terms(), Ordering::Relaxed);
-            }
-            if lease.supports_terms() && with_terms != Some(lease.id()) {
+            if with_terms != Some(lease.id()) {
                 with_terms = lease.set_terms(&terms).await.ok();
             }
             sleep(LEASE_ID_PERIOD).await;
         }
     };
 
-    let mut stopping = lingering.stopping.subscribe();
+    let mut stopping = stopping.subscribe();
     tokio::select! {
         _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         () = keeping => {}
     }
-    if lease.supports_terms() {
-        let _ = lease.set_terms(&LeaseTerms::default()).await;
-    }
+    let _ = lease.set_terms(&LeaseTerms::default()).await;
     drop(stopping);
     std::future::pending().await
 }
@@ -275,9 +263,8 @@ impl MemberPublisher<'_> {
 
     /// Releases the members that this access token no longer has. Returns the failures.
     async fn leave(&mut self, wanted: &WantedMembers) -> Vec<Error> {
-        let is_own = |key: &MemberKey| {
-            publishable(self.lease, wanted, key).is_some_and(|member| member.token == self.token)
-        };
+        let is_own =
+            |key: &MemberKey| wanted.get(key).is_some_and(|member| member.token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
 
         let mut errors = Vec::new();
@@ -312,10 +299,9 @@ impl MemberPublisher<'_> {
     /// joined.
     async fn join(&mut self, wanted: &WantedMembers, standing: Standing) -> bool {
         let mut pending = Vec::new();
-        for key in wanted.keys() {
+        for (key, member) in wanted {
             let published = self.joined.get(key).and_then(|joined| joined.listing.as_ref());
-            if let Some(member) = publishable(self.lease, wanted, key)
-                && member.token == self.token
+            if member.token == self.token
                 && member.standing == standing
                 && published != Some(&member.listing())
             {
@@ -385,15 +371,6 @@ impl MemberPublisher<'_> {
         }
         Ok(remaining)
     }
-}
-
-/// Returns a wanted member, unless it is hidden and the lease's cluster has no such members.
-fn publishable<'a>(
-    lease: &Lease,
-    wanted: &'a WantedMembers,
-    key: &MemberKey,
-) -> Option<&'a WantedMember> {
-    wanted.get(key).filter(|member| !member.is_hidden() || lease.supports_terms())
 }
 
 /// Returns one wanted member of an access token, if it has any. Log lines name it as an example.

@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -23,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::check::{CheckDefinition, CheckKind};
 use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
-use super::publisher::{Lingering, publish};
+use super::publisher::publish;
 use super::registration::{LocalRegistration, MemberKey};
 use super::table::{RegistrationTable, WantedMember, WantedMembers};
 use crate::catalog::Catalog;
@@ -61,7 +60,8 @@ pub(crate) struct Registrar {
     wanted: watch::Sender<Arc<WantedMembers>>,
     /// The leases that the publishers use, or are about to resume.
     leases: watch::Sender<Vec<SavedLease>>,
-    lingering: Arc<Lingering>,
+    /// True once the agent is about to stop.
+    stopping: watch::Sender<bool>,
 }
 
 /// The last attempt to save the table.
@@ -87,9 +87,8 @@ impl Registrar {
         saved: SavedRegistrations,
         stopping: watch::Sender<bool>,
     ) -> Self {
-        let is_cp = client.mode() == Mode::Cp;
         let mut table = RegistrationTable::new(config.clone(), saved.rows);
-        table.publishes_critical = is_cp;
+        table.publishes_critical = client.mode() == Mode::Cp;
         for (key, member) in table.wanted(|_| true) {
             catalog.set_wanted(&key, Some(member.listing()));
         }
@@ -103,13 +102,13 @@ impl Registrar {
             saved: watch::Sender::new(SaveAttempt { version: 0, result: Ok(()) }),
             wanted: watch::Sender::default(),
             leases: watch::Sender::new(saved.leases),
-            lingering: Arc::new(Lingering { is_supported: AtomicBool::new(is_cp), stopping }),
+            stopping,
         }
     }
 
-    /// Returns whether the registry keeps critical instances, as far as this agent knows.
+    /// Returns whether the registry keeps critical instances.
     pub fn lists_critical(&self) -> bool {
-        self.lingering.is_supported.load(Ordering::Relaxed)
+        self.client.mode() == Mode::Cp
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&RegistrationTable) -> T) -> T {
@@ -185,7 +184,7 @@ impl Registrar {
         let (group, member) = key;
         let catalog = self.catalog.read();
         let Ok(listed) = catalog.member(group, member) else { return false };
-        match (listed, wanted.get(key).filter(|it| !it.is_hidden() || self.lists_critical())) {
+        match (listed, wanted.get(key)) {
             (Some(listed), Some(wanted)) => !listed.is_described_by(&wanted.meta, wanted.standing),
             (Some(_), None) | (None, Some(_)) => true,
             (None, None) => false,
@@ -431,7 +430,7 @@ impl Registrar {
             token.clone(),
             self.wanted.subscribe(),
             self.leases.clone(),
-            self.lingering.clone(),
+            self.stopping.clone(),
         );
         tasks.spawn(async move {
             publishing.await;
