@@ -540,6 +540,10 @@ fn advice<'a>(cause: &Cause, no_majority_advice: &'a str) -> Option<&'a str> {
         Cause::Rejected { code: Code::WrongCluster, .. } => {
             "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"
         }
+        Cause::Rejected { code: Code::NoSuchRoute, .. } => {
+            "if the servers are older than this program, upgrade them, and run `quorate cluster \
+             upgrade`"
+        }
         _ => return None,
     };
     Some(advice)

@@ -1,8 +1,8 @@
 //! `register` and `join` without `--meta`, which preserve the entry's current metadata.
 //!
 //! These commands write nothing if the entry is already as requested. Otherwise a server of `cp`
-//! keeps the metadata as it applies the write. In `ap`, and before cluster version 4, servers
-//! cannot do that, so the commands copy the metadata that they have read into the write.
+//! keeps the metadata as it applies the write. The servers of `ap` cannot do that, so the commands
+//! copy the metadata that they have read into the write.
 //!
 //! The metadata may change between the read and the write. Where the API allows it, the user's
 //! condition is therefore *tightened* to a compare-and-set. For example, `register db --owner a
@@ -13,9 +13,9 @@
 use std::time::Instant;
 
 use quorate_api::{
-    Action, Code, Condition, Entry, Mode, Outcome, Owner, Query, QueryResult, Rejection, Reply,
+    Action, Condition, Entry, Mode, Outcome, Owner, Query, QueryResult, Rejection, Reply,
 };
-use quorate_client::{Call, Cause, Client, Error};
+use quorate_client::{Call, Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
 pub(crate) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
@@ -85,16 +85,13 @@ async fn write(
 ) -> Result<Reply<Outcome>, Error> {
     loop {
         let attempt = Attempt::new(action, current.as_ref());
-        let timed = || client.with_timeout(deadline.saturating_duration_since(Instant::now()));
+        let client = &client.with_timeout(deadline.saturating_duration_since(Instant::now()));
 
-        // No condition protects the metadata, so the server has to keep it, if it can.
+        // No condition protects the metadata, so the server has to keep it.
         if !attempt.is_tightened && client.mode() == Mode::Cp {
-            match timed().call(Call::execute(Mode::Cp, action).keeping_meta()).await {
-                Err(error @ Error::NotApplied(_)) if is_malformed(&error) => {}
-                result => return result,
-            }
+            return client.call(Call::execute(Mode::Cp, action).keeping_meta()).await;
         }
-        let reply = timed().execute(&attempt.action).await?;
+        let reply = client.execute(&attempt.action).await?;
 
         // The reply is final, unless a condition has failed that the user did not ask for.
         if !attempt.is_tightened {
@@ -117,10 +114,6 @@ async fn write(
             return Ok(reply);
         }
     }
-}
-
-fn is_malformed(error: &Error) -> bool {
-    matches!(error.cause(), Some(Cause::Rejected { code: Code::Malformed, .. }))
 }
 
 /// The user's action, adapted to the entry as it was last seen.

@@ -9,10 +9,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
 use quorate_api::{
-    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, CredentialName, Name,
-    NewTokenBody, Permissions,
+    AddTokensBody, CredentialChangeBody, CredentialListBody, CredentialName, Name, NewTokenBody,
+    Permissions,
 };
-use quorate_client::{Call, Cause, Client, Error};
+use quorate_client::{Call, Client, Error};
 use quorate_server::{
     CredentialsFile, Rights, TokenHash, create_credential, generate_token, parse_token_id,
 };
@@ -203,13 +203,7 @@ fn send(
     request: impl AsyncFnOnce(Client) -> Result<Exit, Error>,
 ) -> anyhow::Result<Exit> {
     connect::run(connect.client().map(|client| async move {
-        Ok(request(client).await.unwrap_or_else(|error| {
-            let exit = report_failure(&error, connect.format());
-            if matches!(error.cause(), Some(Cause::Rejected { code: Code::NoSuchRoute, .. })) {
-                eprintln!("quorate: upgrade the servers, and run `quorate cluster upgrade`");
-            }
-            exit
-        }))
+        Ok(request(client).await.unwrap_or_else(|error| report_failure(&error, connect.format())))
     }))
 }
 

@@ -139,9 +139,9 @@ fn v2_what_needs_version_4_is_malformed_until_the_upgrade() {
 
     let early = put("&keep_meta=true", r#"{"owner":"a"}"#);
     assert_eq!((early.status, &early.json()["retryable"]), (400, &false.into()));
-    super::cli::expect(port, &take_over, 0, r#""meta":{"n":1}"#);
 
     super::cli::expect(port, &["cluster", "upgrade"], 0, "");
+    super::cli::expect(port, &take_over, 0, r#""meta":{"n":1}"#);
     assert_eq!(put("&keep_meta=true", r#"{"owner":"a"}"#).json()["meta"]["n"], 1);
     let other = put("&keep_meta=true", r#"{"owner":"b","meta":{"n":2}}"#);
     assert_eq!(other.json()["meta"]["n"], 2);
