@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Callable, NamedTuple, TypeVar, cast
@@ -46,8 +45,6 @@ WAIT_MAX = 0.005
 TIMEOUT_MIN = 0.1
 #: A batch of this many calls is worth a search for the leader.
 BUSY_MIN = 8
-#: The seconds for which a client sends single lookups after a server has lacked the route.
-UPGRADE_PERIOD = 60.0
 #: The result of a call that has to be sent alone.
 ALONE = object()
 
@@ -82,9 +79,6 @@ class Kind:
 
     def send(self, client: Session, items: Sequence[object], timeout: float) -> Steps[list[Any]]:
         """Returns a value, a rejection or `ALONE` for each item."""
-        support = client._shared(_Support)
-        if self is LOOKUPS and time.monotonic() < support.lacks_lookup_until:
-            return [ALONE] * len(items)
 
         def read(body: Mapping[str, Any]) -> list[object]:
             if len(body["results"]) != len(items):
@@ -99,8 +93,6 @@ class Kind:
             is_outage = error.retryable and codes.isdisjoint(REJECTIONS_OF_ONE)
             if is_outage or error.outcome == "unknown":
                 raise
-            if "no_such_route" in codes:
-                support.lacks_lookup_until = time.monotonic() + UPGRADE_PERIOD
             return [ALONE] * len(items)
 
 
@@ -108,12 +100,6 @@ LOOKUPS = Kind("lookup", "names", _read_lookup)
 # A deletion with a fencing token fails over, and must not lose that to a registration.
 REGISTRATIONS = Kind("batch", "commands", _read_write)
 DELETIONS = Kind("batch", "commands", _read_write)
-
-
-class _Support:
-    """What one client knows of its servers, which cannot look up several names before 0.7.0."""
-
-    lacks_lookup_until = -math.inf
 
 
 def look_up_each(client: Session, names: list[str], timeout: float) -> Steps[list[Entry | None]]:

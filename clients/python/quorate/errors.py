@@ -8,9 +8,9 @@ from .entries import Entry
 class Error(Exception):
     """The base class of the client's errors.
 
-    `code` is an error code of the HTTP API, or one of `unreachable`, `timed_out`, `connection_lost`
-    and `unreadable`. `retryable` says whether the request is safe to send again. If so, the client
-    has already retried it until its timeout.
+    `code` is an error code of the HTTP API, or one of `unreachable`, `timed_out`,
+    `connection_lost`, `unreadable` and `outdated`. `retryable` says whether the request is safe to
+    send again. If so, the client has already retried it until its timeout.
     """
 
     #: The outcome of a write, which is "not_applied" or "unknown". None for a read.

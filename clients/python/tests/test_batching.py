@@ -135,14 +135,13 @@ class BatchingTest(ClusterTest):
             found = asyncio.run(client.whereis_each_async(names))
             self.assertEqual(found, [None] * 1000 + [entry])
 
-    def test_an_older_server_or_a_proxy_without_the_route_gets_single_lookups(self):
+    def test_a_rejected_lookup_of_several_names_becomes_single_lookups(self):
         entry = self.own.register(self.name, "a")
         for respond in [fails(404, "no_such_route", "not_applied", False), responds(405, "<html>")]:
             client = self.closing(self.client(urls=[self.relay.url]))
             self.relay.requests.clear()
             self.relay.hold_next("POST", respond)
-            for _ in range(2):
-                self.assertEqual(client.whereis_each([self.names[0], self.name]), [None, entry])
+            self.assertEqual(client.whereis_each([self.names[0], self.name]), [None, entry])
             self.assertEqual(len(bodies(self.relay, "lookup")), 1)
 
 

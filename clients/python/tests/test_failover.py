@@ -93,7 +93,7 @@ class FailoverTest(unittest.TestCase):
 
     def test_a_lease_is_kept_while_each_server_needs_more_than_the_timeout(self):
         body = json.dumps({"lease": "slow", "expires_in_ms": 60_000, "digest": "0"})
-        handlers = iter([responds(201, body)])
+        handlers = iter([responds(201, body, "quorate-incarnation: 1\r\n")])
 
         def is_slow(connection):
             time.sleep(0.3)

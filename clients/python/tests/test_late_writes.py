@@ -34,8 +34,9 @@ class Relay(Server):
     def __init__(self, target):
         super().__init__(self._relay)
         self.target = target
-        #: False imitates a cluster before version 4.
+        #: False imitates a cluster that ignores epochs.
         self.shows_incarnation = True
+        #: False keeps every waiter from getting a place.
         self.has_queues = True
         #: The text of the request that was held back.
         self.held = None
@@ -214,7 +215,7 @@ class CpTest(LateWritesTest):
         ]
 
         for request in sent_once:
-            # A server of cluster version 3 calls some of these retryable.
+            # The client decides this itself, whatever a server calls retryable.
             unknown = fails(504, "timeout", "unknown", retryable=True)
             self.relay.hold_next(f"{request.method} /v1/cp/{request.resource}?", unknown)
             with self.subTest(request), self.assertRaises(quorate.OutcomeUnknown):
@@ -223,36 +224,15 @@ class CpTest(LateWritesTest):
             self.relay.hold_next(f"{request.method} /v1/cp/{request.resource}?")
             self.own.call(request, dict)
 
-    def test_a_leased_write_is_sent_once_until_a_keep_alive_brings_an_incarnation(self):
-        self.relay.shows_incarnation = False
-        lease = self.own.lease(LONG)
-        self.relay.hold_next("PUT")
-        self.assertRaises(quorate.OutcomeUnknown, self.join, lease, "up")
-        self.assertEqual(self.relay.epochs("PUT"), [None])
-        self.assertGreater(int(re.search(r"timeout_ms=(\d+)", self.relay.held)[1]), 5_000)
-
-        self.relay.shows_incarnation = True
-        self.keep_alive(lease)
-        self.relay.hold_next("PUT")
-        self.join(lease, "draining")
-        self.assertEqual(self.relay.deliver(), "epoch_stale")
-
-    def test_without_an_incarnation_set_meta_reports_an_unknown_outcome_and_recovers(self):
-        self.relay.shows_incarnation = False
-        member = self.own.group(self.name).join("a", meta={"state": "up"}, ttl=LONG)
-        self.relay.hold_next("PUT")
-        self.assertRaises(quorate.OutcomeUnknown, member.set_meta, {"state": "draining"})
-        self.until("the metadata is written", lambda: self.states() == ["draining"])
-
-    def test_without_an_incarnation_recipes_try_again_with_a_new_lease(self):
+    def test_a_lease_needs_a_cluster_that_enforces_epochs(self):
         self.relay.shows_incarnation = False
         election = self.own.election(self.name, "a", ttl=LONG)
         semaphore = self.own.semaphore(self.name, 1, ttl=LONG)
 
-        for acquire in [election.campaign, semaphore.acquire]:
-            self.relay.hold_next("PUT")
-            with acquire(SOON) as held:
-                self.assertNotIn(held.id, self.relay.held)
+        for acquire in [self.own.lease, election.campaign, semaphore.acquire]:
+            with self.assertRaisesRegex(quorate.NotApplied, "`quorate cluster upgrade`"):
+                acquire(SOON)
+        self.assertEqual(self.relay.epochs("PUT"), [])
 
 
 class ApTest(LateWritesTest):

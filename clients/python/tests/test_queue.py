@@ -93,7 +93,7 @@ class QueueTest(ClusterTest):
             self.assertFalse(later.done())
         later.result(SOON).close()
 
-    def test_at_a_server_without_queues_a_candidate_watches_the_name(self):
+    def test_a_candidate_that_gets_no_place_watches_the_name(self):
         client, relay = self.relayed_client()
         relay.has_queues = False
         future = in_thread(client.election(self.name, "a").campaign, SOON)

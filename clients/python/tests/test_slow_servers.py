@@ -17,7 +17,11 @@ from .test_failover import ENTRY, hangs_up, is_silent
 Handler = Callable[[socket.socket], bool]
 
 #: A response that fits a read, a write, a new lease and a keep-alive.
-GOOD = responds(200, json.dumps({**ENTRY, "lease": "a", "expires_in_ms": 60_000, "digest": "0"}))
+GOOD = responds(
+    200,
+    json.dumps({**ENTRY, "lease": "a", "expires_in_ms": 60_000, "digest": "0"}),
+    "quorate-incarnation: 1\r\n",
+)
 JOIN = Request("PUT", "groups/web/members/a", {"lease": "a"}, fence=Fence("a", "ap"))
 
 

@@ -187,7 +187,6 @@ class Renewer:
         gone: dict[LeaseState, Refused] = {}
         for lease, own_digest, result in zip(leases, own_digests, results):
             if isinstance(result, KeepAliveResult):
-                lease.fences[lease.id].note_incarnation(reply.incarnation)
                 self._accept(lease, own_digest, result, reply.sent)
             elif result.code in LEASE_GONE:
                 gone[lease] = result

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ..encoding import segment
-from ..errors import Refused
+from ..errors import NotApplied, Refused
 from ..runtime.steps import run
 from ..transport.fence import Fence
 from ..transport.request import Request
@@ -40,6 +40,10 @@ def create_lease(client: Transport, ttl: float, timeout: float | None = None) ->
         reply = client.call_timed(request, _read_created, deadline - time.monotonic())
 
     lease_id, expires_in = reply.get()
+    if client.mode == "cp" and reply.incarnation is None:
+        # Such a cluster would ignore the lease's epochs, so a late attempt could undo a write.
+        advice = "Upgrade all servers, and run `quorate cluster upgrade`."
+        raise NotApplied("outdated", "The cluster is too old for this client.", advice)
     return Created(lease_id, reply.sent, expires_in, reply.incarnation)
 
 
@@ -107,7 +111,7 @@ def keep_all_alive(
     """Renews leases in one request, and returns one result for each, in the same order."""
     if len(ids) == 1:
         reply = client.call_keep_alive(keep_alive_request(ids[0]), KeepAliveResult.read, timeout)
-        return Reply([reply.result], reply.sent, reply.health, reply.incarnation)
+        return Reply([reply.result], reply.sent, reply.health)
 
     request = Request("POST", "leases/keepalive", {"leases": ids})
     return client.call_keep_alive(request, functools.partial(_read_batch, ids), timeout)

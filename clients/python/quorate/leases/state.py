@@ -249,9 +249,7 @@ class LeaseState:
 
     def add_fence(self, created: Created) -> None:
         """Starts the epochs of a lease that is about to become the current one."""
-        fence = Fence(created.id, self.client.mode)
-        fence.note_incarnation(created.incarnation)
-        self.fences[created.id] = fence
+        self.fences[created.id] = Fence(created.id, self.client.mode, created.incarnation)
         if len(self.fences) > FORMER_MAX + 1:
             del self.fences[next(iter(self.fences))]
 

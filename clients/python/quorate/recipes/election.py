@@ -5,8 +5,8 @@ the lease takes a place in the name's queue at the servers, and the release of t
 the first waiter. No candidate shares its lease, so closing the lease both leaves the queue and
 gives back a grant that the candidate has not heard of.
 
-There is no queue in `ap`, or before cluster version 4. There, the candidate revokes its lease,
-watches the name until it may be free, and tries again.
+There is no queue in `ap`. A candidate without a place revokes its lease, watches the name until it
+may be free, and tries again.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ class Election(LeaseBlock[Leader]):
                 if error.code == "queued":
                     stop.wait(left if left <= writes.QUEUE_RESERVE else 0)
                 elif isinstance(error, Refused) and error.current:
-                    self._wait_until_free(stop, error.position, retry_at, deadline)
+                    self._wait_until_free(stop, retry_at, deadline)
                 else:
                     stop.wait(min(random.uniform(RETRY_MIN, RETRY_MAX), left))
 
@@ -212,35 +212,19 @@ class Election(LeaseBlock[Leader]):
                 wait = min(retry_at - time.monotonic(), writes.QUEUE_WAIT_MAX)
         raise TimeoutError(f"{self.name!r} was not free within {timeout} s: {reason}")
 
-    def _wait_until_free(
-        self, stop: Stop, position: str | None, retry_at: float, deadline: float
-    ) -> None:
+    def _wait_until_free(self, stop: Stop, retry_at: float, deadline: float) -> None:
         """Waits until the name may be free, but no longer than `deadline`. Also returns at
-        `retry_at`, unless the servers may have restarted. `position` is that of the rejection.
+        `retry_at`, unless the servers may have restarted.
         """
         self._client._check_open()
-        filters = [("name", self.name)]
 
-        if self._client.mode == "cp":
-            watch = Watch(self._client, filters, initial=False, position=position)
-            with stop.closes(watch):
-                _wait_in_cp(watch, stop, min(retry_at, deadline))
-        else:
-            # In `ap`, resuming from a position may only produce a `resync`, so read the state.
-            watch = Watch(self._client, filters, initial=True, position=None)
-            with stop.closes(watch):
-                _wait_in_ap(watch, stop, retry_at, deadline)
+        # In `ap`, resuming from a position may only produce a `resync`, so read the state.
+        watch = Watch(self._client, [("name", self.name)], initial=True, position=None)
+        with stop.closes(watch):
+            _wait_for_absence(watch, stop, retry_at, deadline)
 
 
-def _wait_in_cp(watch: Watch, stop: Stop, until: float) -> None:
-    """Waits until the name is deleted, or until its deletion may have been missed."""
-    while not stop.wait():
-        event = watch.next(until - time.monotonic())
-        if not event or event.kind == "resync" or _has_ended(event):
-            return
-
-
-def _wait_in_ap(watch: Watch, stop: Stop, retry_at: float, deadline: float) -> None:
+def _wait_for_absence(watch: Watch, stop: Stop, retry_at: float, deadline: float) -> None:
     """Waits until the name is deleted, or is absent from a state that can be trusted."""
     is_listed = False
     is_sure = True

@@ -163,9 +163,6 @@ class Membership:
 
         If the registry is unavailable, the metadata is written in the background. If the registry
         rejects it, this method raises an error and keeps the previous metadata.
-
-        Before cluster version 4, nothing fences a `cp` write that got no response. It then raises
-        `OutcomeUnknown`, and the metadata is written in the background too.
         """
         if self._is_closed:
             raise losses.closed()
@@ -326,9 +323,6 @@ class _MemberLease(Lease):
         except Error as error:
             if state.client.is_transient(error):
                 state.retry_soon()
-                # An attempt that is not fenced may undo a later write, so the caller has to know.
-                if error.outcome == "unknown" and not error.retryable:
-                    raise
                 log(logging.WARNING, f"{state.subject()} will get its new metadata later: {error}")
                 return
 

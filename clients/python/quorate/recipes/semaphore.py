@@ -146,17 +146,16 @@ class _Place:
         if not self._is_listed:
             return NOT_LISTED
 
-        # A holder with a limit of 1 has the name too, and marks it.
+        # Only the view of a greater limit shows the name. A holder with a limit of 1 marks it.
         lock = self._lock
-        if lock and self._limit > 1 and lock.meta.get("limit") != 1:
+        if lock and lock.meta.get("limit") != 1:
             return lock
 
         if self._ahead >= self._limit:
             return "all permits are taken"
         if any(self._ahead >= limit for limit in +self._limits):
             return SMALLER_LIMIT
-        # The waiter's own lease has the name if the response to an earlier attempt was lost.
-        if lock and lock.lease != self._own.lease:
+        if lock:
             return f"{lock.owner!r} has the name"
         return None
 
@@ -324,7 +323,7 @@ class _Waiter:
                 permit.abandon(losses.rejected(error))
             elif not listed or listed.token != own.token:
                 permit.abandon(losses.entry_lost(own, "was removed"))
-            elif lock and self._semaphore.limit > 1:
+            elif lock:
                 permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
 
         copy.listeners.add(check)
@@ -377,10 +376,9 @@ class _SharedViews:
 
     def open(self, client: Session, semaphore: Semaphore, permit: Permit) -> LocalCopy:
         """Returns a copy of the queue that stays open until the permit ends."""
-        # With a limit of 1, the first waiter queues for the name at the servers if they can, and so
-        # needs no events of it. The candidates of an election would never leave that name free.
-        has_queue = permit._state.fences[permit.id].incarnation is not None
-        key = _ViewKey(semaphore.name, semaphore.ttl, semaphore.limit > 1 or not has_queue)
+        # With a limit of 1, the first waiter queues for the name at the servers, and so needs no
+        # events of it. The candidates of an election would never leave that name free.
+        key = _ViewKey(semaphore.name, semaphore.ttl, semaphore.limit > 1)
         with self._lock:
             shared = self._views.get(key)
             # A view that has failed never recovers.

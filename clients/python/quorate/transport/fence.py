@@ -21,25 +21,19 @@ ABANDONED_MAX = 1000
 class Fence:
     """The epoch of one lease that this client keeps alive. It is thread-safe.
 
-    Neither the epoch nor the incarnation ever decreases, although responses arrive in any order.
+    The epoch never decreases, although responses arrive in any order.
     """
 
-    def __init__(self, lease: str, mode: str) -> None:
+    def __init__(self, lease: str, mode: str, incarnation: int | None = None) -> None:
         self.lease = lease
         self.mode = mode
         self.epoch = 0
         #: A revision at which the lease was alive, which tells it from a later lease with the same
-        #: id. None in `ap`, and before cluster version 4.
-        self.incarnation: int | None = None
+        #: id. None in `ap`.
+        self.incarnation = incarnation
         #: The keys are the paths of the abandoned attempts in `ap`, oldest first.
         self.abandoned: dict[str, None] = {}
         self._lock = threading.RLock()
-
-    def note_incarnation(self, incarnation: int | None) -> None:
-        """Records the header of a response that has created or renewed the lease."""
-        if incarnation is not None:
-            with self._lock:
-                self.incarnation = max(self.incarnation or 0, incarnation)
 
     def raise_to(self, epoch: int) -> None:
         """Makes all later attempts carry at least this epoch."""

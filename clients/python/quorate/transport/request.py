@@ -83,12 +83,10 @@ class Request(NamedTuple):
 
         # A conditional write could be rejected because of its own earlier attempt.
         is_conditional = not CONDITIONS.isdisjoint([*query, *self.headers])
-        if self.method != "PUT" or is_conditional or not self.fence:
-            return False
-        return self.fence.mode == "ap" or EPOCH_HEADER in self.headers
+        return self.method == "PUT" and not is_conditional and self.fence is not None
 
     def with_epoch(self, epoch: int) -> Request:
-        """Returns the request with the header for this epoch, if the cluster enforces epochs."""
+        """Returns the request with the header for this epoch, which only `cp` has."""
         if not self.fence or self.fence.incarnation is None:
             return self
         header = f"{self.fence.lease} {self.fence.incarnation} {epoch}"

@@ -46,7 +46,7 @@ class Member:
 
         # If leaving has failed, the join has kept the old fencing token, and is repeated.
         must_join = self._token() <= self._abandoned_token
-        # Before cluster version 4, a write that has timed out can restore old metadata.
+        # A write that has failed leaves the old metadata in the view.
         is_wrong = must_join or (shown is not None and shown.meta != meta)
 
         if meta != self._sent or (is_wrong and time.monotonic() >= self._repeat_at):
