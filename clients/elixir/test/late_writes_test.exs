@@ -121,33 +121,13 @@ defmodule LateWritesTest do
   defp remove_member(config, key),
     do: {:ok, 200, _} = Client.call(config, "DELETE", Entry.path(member(key).key) <> "?")
 
-  test "cp: a leased write is sent once until a keep-alive has an incarnation", %{name: name} do
-    {relay, config, key} = start(:cp, name)
-    Relay.show_incarnation(relay, false)
-    :ok = join(key, "starting")
-
-    Relay.hold_next(relay, "PUT", failure(504, "timeout", "unknown", true))
-    assert {:quorate, :unknown, _} = catch_exit(join(key, "up"))
-    assert Relay.epochs(relay, "PUT") == [nil, nil]
-
-    Relay.show_incarnation(relay, true)
-    send(config.name, :renew)
-    until(fn -> Fence.enforced?(member(key).fence) end)
-    Relay.hold_next(relay, "PUT", "")
-    :ok = join(key, "draining")
-    assert Relay.deliver(relay) == "epoch_stale"
-  end
-
-  test "cp: without an incarnation, recipes try again with a new lease", %{name: name} do
+  test "cp: a lease needs a cluster that enforces epochs", %{name: name} do
     {relay, _config, key} = start(:cp, name)
-    Relay.show_incarnation(relay, false)
+    Relay.hold_next(relay, "POST /v1/cp/leases?", ~s(HTTP/1.0 201 -\r\n\r\n{"lease":"a"}))
 
-    Relay.hold_next(relay, "PUT", "")
-    assert Quorate.Semaphore.run(key, 1, fn _permit -> :done end) == {:ok, :done}
-
-    Relay.hold_next(relay, "PUT", "")
-    start_supervised!({Quorate.Singleton, name: key, child: Holder})
-    until(fn -> is_pid(Quorate.whereis_name(key)) end)
+    assert {:quorate, :refused, why} = catch_exit(Quorate.register_name(key, self()))
+    assert why =~ "`quorate cluster upgrade`"
+    assert Relay.epochs(relay, "PUT") == []
   end
 
   test "only writes that are harmless at any later time are resent" do

@@ -62,7 +62,7 @@ defmodule MetaTest do
         do: assert_raise(ArgumentError, ~r/are the same in JSON/, fn -> write.(meta) end)
   end
 
-  test "several names are looked up together, also at a server before 0.7.0", %{name: name} do
+  test "several names are looked up together", %{name: name} do
     relay = Relay.start(Cluster.port(1))
     client = client(:cp, endpoints: [relay.url], timeout: 30_000)
     {:ok, entry} = Quorate.put({client, {:cart, name}}, "a", %{})
@@ -72,8 +72,12 @@ defmodule MetaTest do
     assert Quorate.lookup_each(key) == [nil, entry]
     assert Relay.epochs(relay, "GET") == []
 
-    Relay.hold_next(relay, "POST", ~s(HTTP/1.0 404 -\r\n\r\n{"code":"no_such_route"}))
+    Relay.hold_next(relay, "POST", ~s(HTTP/1.0 413 -\r\n\r\n{"code":"too_large"}))
     assert Quorate.lookup_each(key) == [nil, entry]
+
+    Relay.hold_next(relay, "POST", ~s(HTTP/1.0 404 -\r\n\r\n{"code":"no_such_route"}))
+    assert {:quorate, :refused, why} = catch_exit(Quorate.lookup_each(key))
+    assert why =~ "`quorate cluster upgrade`"
 
     many = {client(:cp), List.duplicate(name, 1_000) ++ [{:cart, name}]}
     assert Quorate.lookup_each(many) == List.duplicate(nil, 1_000) ++ [entry]

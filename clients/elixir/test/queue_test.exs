@@ -81,9 +81,9 @@ defmodule QueueTest do
     assert_receive {:started, _, ^later, _}, 30_000
   end
 
-  test "without a queue, a singleton watches the name", %{name: name, holder: holder} do
+  test "without a place, a singleton watches the name", %{name: name, holder: holder} do
     {key, relay} = relayed(name, [])
-    Relay.show_incarnation(relay, false)
+    Relay.deny_places(relay)
     start_supervised!({Singleton, name: key, child: {Reporter, test: self(), shard: key}})
 
     until(fn -> Relay.epochs(relay, "GET /v1/cp/watch") != [] end)

@@ -85,6 +85,12 @@ defmodule Quorate.Client do
     end
   end
 
+  @doc "Returns the error for servers that lack a feature which a request needs."
+  def outdated do
+    advice = "upgrade all servers, and run `quorate cluster upgrade`"
+    {:error, {:refused, "the cluster is too old for this client: #{advice}"}}
+  end
+
   @doc "Converts the result of a failed request to `{:error, {kind, why}}`."
   def failure({:ok, _status, problem}), do: {:error, {:refused, Response.describe(problem)}}
   def failure({:ok, status, problem, _origin}), do: failure({:ok, status, problem})

@@ -164,7 +164,11 @@ defmodule Quorate.Entry do
       {:ok, 201, %{"lease" => lease}, origin} ->
         Search.start(config, origin)
         fence = Fence.new(lease, Response.incarnation(origin.headers))
-        {:ok, %{entry | lease: lease, fence: fence, renewed: renewed}}
+
+        # If `cp` ignored the lease's epochs, a late attempt could undo a later write.
+        if config.mode == :cp and not Fence.enforced?(fence),
+          do: Client.outdated(),
+          else: {:ok, %{entry | lease: lease, fence: fence, renewed: renewed}}
 
       other ->
         Client.failure(other)

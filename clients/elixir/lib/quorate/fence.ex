@@ -13,52 +13,42 @@ defmodule Quorate.Fence do
   #   which `Quorate.Renewal` repairs.
   #
   # The *incarnation* is a revision at which the lease was alive, which tells it from a later lease
-  # with the same id. Servers send none in `ap`, or before cluster version 4.
+  # with the same id. Servers send none in `ap`.
   #
-  # All copies of an entry share the numbers, which are atomics, and never decrease.
+  # All copies of an entry share the epoch, which is an atomic, and never decreases.
 
-  @typedoc "The fence of a lease that this client keeps alive. An incarnation of 0 is unknown."
-  @type t :: %__MODULE__{lease: String.t(), numbers: :atomics.atomics_ref()}
-  @enforce_keys [:lease, :numbers]
+  @typedoc "The fence of a lease that this client keeps alive."
+  @type t :: %__MODULE__{
+          lease: String.t(),
+          incarnation: pos_integer | nil,
+          epoch: :atomics.atomics_ref()
+        }
+  @enforce_keys [:lease, :incarnation, :epoch]
   defstruct @enforce_keys
-
-  @incarnation 1
-  @epoch 2
 
   @doc "Returns the fence of a new lease. `incarnation` is that of the response, or `nil`."
   @spec new(String.t(), pos_integer | nil) :: t
-  def new(lease, incarnation) do
-    fence = %__MODULE__{lease: lease, numbers: :atomics.new(2, signed: false)}
-    note_incarnation(fence, incarnation)
-    fence
-  end
+  def new(lease, incarnation),
+    do: %__MODULE__{lease: lease, incarnation: incarnation, epoch: :atomics.new(1, signed: false)}
 
-  @doc "Records the incarnation in a response that has renewed the lease, if there is one."
-  @spec note_incarnation(t | nil, pos_integer | nil) :: :ok
-  def note_incarnation(fence, incarnation) when fence == nil or incarnation == nil, do: :ok
-  def note_incarnation(fence, incarnation), do: put_max(fence.numbers, @incarnation, incarnation)
-
-  @doc "Returns whether the cluster enforces the lease's epochs. If so, that never changes."
+  @doc "Returns whether the registry enforces the lease's epochs."
   @spec enforced?(t) :: boolean
-  def enforced?(fence), do: :atomics.get(fence.numbers, @incarnation) > 0
+  def enforced?(fence), do: fence.incarnation != nil
 
   @spec epoch(t) :: non_neg_integer
-  def epoch(fence), do: :atomics.get(fence.numbers, @epoch)
+  def epoch(fence), do: :atomics.get(fence.epoch, 1)
 
   @doc "Makes all later attempts carry at least this epoch."
   @spec raise_to(t, non_neg_integer) :: :ok
-  def raise_to(fence, epoch), do: put_max(fence.numbers, @epoch, epoch)
+  def raise_to(fence, epoch) do
+    old = epoch(fence)
+
+    if old >= epoch or :atomics.compare_exchange(fence.epoch, 1, old, epoch) == :ok,
+      do: :ok,
+      else: raise_to(fence, epoch)
+  end
 
   @doc "Returns the header line of an attempt with this epoch."
   @spec header(t, non_neg_integer) :: String.t()
-  def header(fence, epoch),
-    do: "quorate-epoch: #{fence.lease} #{:atomics.get(fence.numbers, @incarnation)} #{epoch}"
-
-  defp put_max(numbers, index, value) do
-    old = :atomics.get(numbers, index)
-
-    if old >= value or :atomics.compare_exchange(numbers, index, old, value) == :ok,
-      do: :ok,
-      else: put_max(numbers, index, value)
-  end
+  def header(fence, epoch), do: "quorate-epoch: #{fence.lease} #{fence.incarnation} #{epoch}"
 end

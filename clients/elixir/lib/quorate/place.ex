@@ -12,8 +12,8 @@ defmodule Quorate.Place do
   #
   # - `{:place, pid, {:waiting, owner | {:error, why}}}` whenever a request ends without the name.
   # - `{:place, pid, :granted}`. It then registers the name, and calls `stop/1` in any case.
-  # - The exit signal `{:shutdown, :no_queue}` if it has to watch the name instead, as before cluster
-  #   version 4. After any other exit signal, it has to try again.
+  # - The exit signal `{:shutdown, :no_queue}` if it gets no place, and has to watch the name
+  #   instead. After any other exit signal, it has to try again.
 
   alias Quorate.{Client, Entry, Limiter, Owner, Renewer}
 

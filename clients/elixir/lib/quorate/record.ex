@@ -50,10 +50,18 @@ defmodule Quorate.Record do
 
   defp look_up(config, names) do
     case Client.call(config, "POST", "/lookup?", %{names: names}) do
-      {:ok, 200, %{"results" => results}} when length(results) == length(names) -> {:ok, results}
-      # Servers before release 0.7.0 lack this route.
-      {:ok, _status, _problem} -> {:ok, List.duplicate(:unknown, length(names))}
-      error -> Client.failure(error)
+      {:ok, 200, %{"results" => results}} when length(results) == length(names) ->
+        {:ok, results}
+
+      # The names are too long for one request.
+      {:ok, _status, %{"code" => "too_large"}} ->
+        {:ok, List.duplicate(:unknown, length(names))}
+
+      {:ok, _status, %{"code" => "no_such_route"}} ->
+        Client.outdated()
+
+      other ->
+        Client.failure(other)
     end
   end
 

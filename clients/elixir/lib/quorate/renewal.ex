@@ -13,7 +13,7 @@ defmodule Quorate.Renewal do
   #
   # Renewals can overlap, so they leave restoring entries to `Quorate.Repair`.
 
-  alias Quorate.{Client, Clock, Entry, Fence, Owner, Record, Renewer, Response, Search}
+  alias Quorate.{Client, Clock, Entry, Owner, Record, Renewer, Search}
 
   # An entry that needs attention after a keep-alive. `result` is the part of the response for its
   # lease, and `sent` is the instant at which the keep-alive was sent.
@@ -67,11 +67,6 @@ defmodule Quorate.Renewal do
       {:ok, 200, %{"results" => results}, origin} ->
         send(renewer, {:renewal, :ok})
         results = Enum.zip(entries, results)
-
-        incarnation = Response.incarnation(origin.headers)
-
-        for {entry, %{"status" => 200}} <- results,
-            do: Fence.note_incarnation(entry.fence, incarnation)
 
         {confirmed, unconfirmed} = Enum.split_with(results, &confirmed?/1)
         outcomes = for {entry, _result} <- confirmed, do: {summary(entry), {:renewed, sent}}

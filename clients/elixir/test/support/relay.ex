@@ -7,7 +7,7 @@ defmodule Relay do
   def start(port) do
     {:ok, listener} = :gen_tcp.listen(0, [:binary, active: false, ip: {127, 0, 0, 1}])
     {:ok, here} = :inet.port(listener)
-    initial = %{holds: [], held: nil, requests: [], shows_incarnation: true}
+    initial = %{holds: [], held: nil, requests: [], denies_places: false}
     state = ExUnit.Callbacks.start_supervised!({Agent, fn -> initial end}, id: make_ref())
     :ok = :gen_tcp.controlling_process(listener, state)
 
@@ -31,9 +31,8 @@ defmodule Relay do
     json["code"]
   end
 
-  @doc "With `false`, imitates a cluster before version 4, which has no epochs or queues."
-  def show_incarnation(relay, shows),
-    do: Agent.update(relay.state, &%{&1 | shows_incarnation: shows})
+  @doc "Keeps all later waiters from getting a place in a name's queue."
+  def deny_places(relay), do: Agent.update(relay.state, &%{&1 | denies_places: true})
 
   @doc "Returns the epoch of each request that began with `prefix`, or `nil` if it had none."
   def epochs(relay, prefix) do
@@ -62,9 +61,9 @@ defmodule Relay do
         {:hold, response} ->
           :gen_tcp.send(client, response)
 
-        {:forward, shows_incarnation} ->
-          server = connect(relay, if(shows_incarnation, do: request, else: hide_wait(request)))
-          pump(server, client, shows_incarnation)
+        {:forward, denies_places} ->
+          server = connect(relay, if(denies_places, do: hide_wait(request), else: request))
+          pump(server, client)
       end
     end
   end
@@ -73,21 +72,18 @@ defmodule Relay do
     state = %{state | requests: state.requests ++ [request]}
 
     case Enum.find(state.holds, fn {prefix, _} -> String.starts_with?(request, prefix) end) do
-      nil -> {{:forward, state.shows_incarnation}, state}
+      nil -> {{:forward, state.denies_places}, state}
       hold -> {{:hold, elem(hold, 1)}, %{state | held: request, holds: state.holds -- [hold]}}
     end
   end
 
-  defp pump(server, client, shows_incarnation) do
+  defp pump(server, client) do
     with {:ok, data} <- :gen_tcp.recv(server, 0),
-         data = if(shows_incarnation, do: data, else: hide_incarnation(data)),
          :ok <- :gen_tcp.send(client, data),
-         do: pump(server, client, shows_incarnation)
+         do: pump(server, client)
   end
 
   defp hide_wait(request), do: String.replace(request, ~r/quorate-wait: \d+\r\n/, "")
-
-  defp hide_incarnation(data), do: String.replace(data, ~r/quorate-incarnation: \d+\r\n/, "")
 
   defp forward(relay, request), do: read(connect(relay, request), "")
 

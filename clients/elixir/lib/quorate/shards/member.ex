@@ -4,7 +4,7 @@ defmodule Quorate.Shards.Member do
   # stopping a handler.
   #
   # - It writes whenever the view shows other metadata than the worker wants, because a write that
-  #   has timed out can restore old metadata before cluster version 4.
+  #   has failed leaves the old metadata there.
   # - It repeats the same write only once a second, because the view may merely be behind.
   # - The client restores a member that is missing.
 
