@@ -25,7 +25,7 @@ const (
 )
 
 var (
-	errNoEpochs = errors.New("quorate: the leases of the Go client need cluster version 4: " +
+	errOutdated = errors.New("quorate: the cluster is too old for this client: " +
 		"upgrade all servers, and run `quorate cluster upgrade`")
 	errUnrenewed = fmt.Errorf("%w the lease, because no keep-alive has succeeded in time: "+
 		"stop the work, and acquire it again", ErrLost)
@@ -70,7 +70,7 @@ type Lease struct {
 }
 
 // NewLease creates a lease in the mode cp. Its entries are deleted about ttl after this process has
-// died. The context applies only to this call. The cluster needs version 4.
+// died. The context applies only to this call.
 func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 	const call = "create a lease"
 	if c.mode != CP {
@@ -97,8 +97,9 @@ func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error
 	if err != nil {
 		return nil, err
 	}
+	// Such a cluster would ignore the lease's epochs, so a late attempt could undo a later write.
 	if response.incarnation == 0 {
-		return nil, errNoEpochs
+		return nil, errOutdated
 	}
 
 	l := &Lease{
