@@ -20,7 +20,8 @@ const TTL: Duration = Duration::from_secs(3);
 
 fn reply<T>(mode: Mode, value: T) -> Reply<T> {
     let revision = Revision::parse(mode, "7").unwrap();
-    Reply { value, revision, provenance: Provenance::default() }
+    let incarnation = (mode == Mode::Cp).then_some(7);
+    Reply { value, revision, provenance: Provenance { incarnation, ..Provenance::default() } }
 }
 
 /// Returns a reply from an `ap` server that may be missing recent changes.
