@@ -73,6 +73,17 @@ impl HttpResponse {
 
 /// Sends one request over a new connection. An error means that no response arrived.
 pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<HttpResponse> {
+    http_with(port, method, path, "", body)
+}
+
+/// Sends a request with further headers, each of which ends with CRLF.
+pub fn http_with(
+    port: u16,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> std::io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     // Wait for the request's own timeout plus ten seconds.
     let given =
@@ -82,7 +93,7 @@ pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<
     write!(
         stream,
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-         Content-Length: {length}\r\n\r\n{body}"
+         {headers}Content-Length: {length}\r\n\r\n{body}"
     )?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;

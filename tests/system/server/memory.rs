@@ -3,8 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use quorate_api::{LARGE_META_LEN_MAX, META_LEN_MAX};
 use serde_json::{Value, json};
-use test_support::nodes::{Nodes, http, quorate, stderr};
+use test_support::nodes::{Nodes, http, http_with, quorate, stderr};
 use test_support::until;
 
 /// Returns a line of a process's status, in MiB.
@@ -77,4 +78,74 @@ fn a_node_stays_within_its_budget_however_much_is_written() {
     nodes.restart(0);
     nodes.wait_ready(0);
     assert_eq!(register("cp", 5_000, 0), 507);
+}
+
+/// Sends a request that may have large metadata, and returns its status.
+fn send_large(port: u16, call: &str, headers: &str, body: &Value) -> u16 {
+    let (method, path) = call.split_once(' ').unwrap();
+    let headers = format!("{headers}Quorate-Large-Meta: true\r\n");
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    http_with(port, method, &format!("/v1/cp/{path}"), &headers, &body).map_or(0, |it| it.status)
+}
+
+#[test]
+#[ignore = "long: 200 clients touch values of the largest size"]
+fn m8_batches_crowds_and_waiters_on_the_largest_values_stay_within_the_budget() {
+    let mut nodes = Nodes::start(3, &["--memory", "256MiB"]);
+    let ports = [0, 1, 2].map(|node| nodes.http_port(node));
+    let value = |len: usize| json!({ "x": "x".repeat(len - 8) });
+    for (name, len) in [("large", LARGE_META_LEN_MAX), ("long", META_LEN_MAX)] {
+        let entry = json!({ "owner": "holder", "meta": value(len) });
+        assert_eq!(send_large(ports[0], &format!("PUT names/{name}"), "", &entry), 201);
+    }
+
+    let client = |number: usize| {
+        let port = ports[number % 3];
+        let name = ["large", "long"][number / 5 % 2];
+        let batch =
+            |command: Value| json!({ "commands": vec![json!({ "register": command }); 1_000] });
+        let lease = json!({ "lease": format!("l{number}"), "ttl_ms": 600_000 });
+        send_large(port, "POST leases", "", &lease);
+
+        let put = format!("PUT names/{name}");
+        for _ in 0..5 {
+            match number % 5 {
+                0 => send_large(
+                    port,
+                    "POST batch",
+                    "",
+                    &batch(json!({ "name": name, "owner": "o" })),
+                ),
+                1 => {
+                    let takeover = json!({ "name": name, "owner": "holder", "takeover": true });
+                    send_large(port, "POST batch?keep_meta=true", "", &batch(takeover))
+                }
+                2 => {
+                    let waiter = json!({ "owner": "holder", "lease": lease["lease"] });
+                    send_large(
+                        port,
+                        &format!("{put}?keep_meta=true"),
+                        "Quorate-Wait: 500\r\n",
+                        &waiter,
+                    )
+                }
+                3 => send_large(port, &put, "", &json!({ "owner": "o", "ttl_ms": 1_000 })),
+                _ => send_large(port, &format!("GET names/{name}"), "", &Value::Null),
+            };
+        }
+    };
+    std::thread::scope(|scope| (0..200).for_each(|number| _ = scope.spawn(move || client(number))));
+
+    // A restart replays all of it.
+    for node in 0..3 {
+        for _ in 0..2 {
+            let peak =
+                mebibytes(nodes.pid(node), "VmHWM:") - mebibytes(nodes.pid(node), "RssFile:");
+            assert!(peak < 240, "server {node} has used {peak} MiB");
+            nodes.kill(node);
+            nodes.restart(node);
+            nodes.wait_ready(node);
+        }
+    }
+    assert_eq!(send_large(ports[0], "GET names/large", "", &Value::Null), 200);
 }

@@ -15,6 +15,7 @@
 //! - [`contests`]: busy names of `ap`, and contested ones while a server restarts
 //! - [`busy_ap`]: contested names and leases of `ap` under each kind of fault
 //! - [`thin_links`]: small requests beside another tenant's flood of large ones
+//! - [`lingering`]: leases with terms under changing leaders, and in a full table
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`autopilot`], [`can_stop`]: each condition of a promotion, a removal and a safe stop
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
@@ -45,6 +46,7 @@ mod hidden_entries;
 mod holders;
 mod lease_nodes;
 mod lease_outages;
+mod lingering;
 mod membership;
 mod memory;
 pub mod nodes;
