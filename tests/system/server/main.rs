@@ -72,6 +72,7 @@ mod proxies;
 mod quick_updates;
 mod reconnect;
 mod released;
+mod released_tables;
 mod renewal;
 mod revocation;
 mod run;

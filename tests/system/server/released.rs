@@ -11,10 +11,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
+use test_support::until;
 
 const UPGRADED: &str = "upgraded.tar.gz";
+/// The revision from which a restored cluster continues, here and in `tests/data/golden/record`. It
+/// is above any time in microseconds, so that this machine's clock does not matter.
+pub const RESTORED_REVISION: &str = "9000000000000000";
 
-fn releases() -> Vec<PathBuf> {
+/// Returns the directory of each release.
+pub fn releases() -> Vec<PathBuf> {
     let golden =
         fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/golden")).unwrap();
     let found =
@@ -54,10 +59,10 @@ fn check(release: &Path, fill: impl Fn(&Path)) {
     );
 }
 
-fn unpack(archive: &Path, data: &Path) {
+pub fn unpack(archive: &Path, data: &Path) {
     fs::create_dir(data).unwrap();
     let mut tar = Command::new("tar");
-    assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(data).status().unwrap().success());
+    assert!(tar.arg("-xf").arg(archive).arg("-C").arg(data).status().unwrap().success());
 }
 
 /// Returns the path and the content of each file below a directory.
@@ -112,8 +117,7 @@ fn the_backup_of_each_release_is_restored() {
         check(&release, |data| {
             let file = release.join("table.backup");
             let data = data.to_str().unwrap();
-            // This machine's clock may be behind the backup.
-            let flags = ["--data", data, "--name", "node-1", "--revision-above", "1000"];
+            let flags = ["--data", data, "--name", "node-1", "--revision-above", RESTORED_REVISION];
             let done =
                 quorate(&[&["restore", "--wait=0s", file.to_str().unwrap()], &flags[..]].concat());
             assert!(done.status.success(), "{}", stderr(&done));
@@ -122,7 +126,7 @@ fn the_backup_of_each_release_is_restored() {
 }
 
 #[test]
-fn v2_what_needs_version_4_is_malformed_until_the_upgrade() {
+fn v2_a_leader_raises_version_3_to_4_by_itself_and_no_further() {
     let release =
         releases().into_iter().find(|release| release.ends_with("release-0.6.0")).unwrap();
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
@@ -131,18 +135,20 @@ fn v2_what_needs_version_4_is_malformed_until_the_upgrade() {
     nodes.wait_ready(0);
 
     let port = nodes.http_port(0);
-    let put = |query: &str, body| {
-        http(port, "PUT", &format!("/v1/cp/names/new?takeover=true{query}"), body).unwrap()
-    };
-    let take_over = ["register", "new", "--owner", "a", "--takeover", "--json"];
-    put("", r#"{"owner":"a","meta":{"n":1}}"#);
+    let version = || http(port, "GET", "/v1/cluster", "").unwrap().json()["cluster_version"].take();
+    assert_eq!(version(), 4);
 
-    let early = put("&keep_meta=true", r#"{"owner":"a"}"#);
-    assert_eq!((early.status, &early.json()["retryable"]), (400, &false.into()));
+    // Only version 4 can keep the metadata, which is that of a name from version 3.
+    let path = "/v1/cp/names/snapshot?takeover=true&keep_meta=true";
+    let kept = http(port, "PUT", path, r#"{"owner":"a"}"#).unwrap();
+    assert_eq!(kept.json()["meta"]["port"], 1, "{kept:?}");
+
+    // A server that leads again has no reason to raise the version again.
+    nodes.kill(0);
+    nodes.restart(0);
+    nodes.wait_ready(0);
+    assert_eq!(version(), 4);
 
     super::cli::expect(port, &["cluster", "upgrade"], 0, "");
-    super::cli::expect(port, &take_over, 0, r#""meta":{"n":1}"#);
-    assert_eq!(put("&keep_meta=true", r#"{"owner":"a"}"#).json()["meta"]["n"], 1);
-    let other = put("&keep_meta=true", r#"{"owner":"b","meta":{"n":2}}"#);
-    assert_eq!(other.json()["meta"]["n"], 2);
+    until("the cluster has version 5", || version() == 5);
 }
