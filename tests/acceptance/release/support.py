@@ -21,7 +21,8 @@ def release_file(pattern):
 
 SYSTEM = {"Linux": "linux", "Darwin": "macos"}[platform.system()]
 ARCHITECTURE = platform.machine().replace("arm64", "aarch64")
-PROGRAM = release_file(f"quorate-*-{SYSTEM}-{ARCHITECTURE}")
+RELEASE = Path(os.environ["QUORATE_RELEASE"])
+PROGRAM = RELEASE if RELEASE.is_file() else release_file(f"quorate-*-{SYSTEM}-{ARCHITECTURE}")
 
 
 def run(*command, check=True, **options):

@@ -7,33 +7,24 @@ import json
 import os
 import subprocess
 import sys
-import urllib.request
 from pathlib import Path
 
 from fleet import Agent, Fleet, running
-from harness import Cluster, ProgramTest
-from support import PROGRAM, Load, changelog_commands, run, until
+from harness import ProgramTest
+from releases import CURRENT, PREVIOUS, PREVIOUS_VERSION, VERSION, MixedCluster, check_logs
+from support import PROGRAM, Load, run, until
 
-PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
-CURRENT = [PROGRAM, "serve"]
 ROUND_TRIP = 0.150
 
 
-class Regions(Cluster):
-    """Three nodes with a delay between them. A node runs the `program` that is set when it starts."""
-
-    def __init__(self, box, program):
-        self.program = program
-        super().__init__(box, flags=["--memory", "256MiB"])
+class Regions(MixedCluster):
+    """Three nodes with a delay between them."""
 
     def advertise(self, peers):
         ports = [self._box.port() for _ in peers]
         routes = [f"{port}:{peer.split(':')[1]}" for port, peer in zip(ports, peers)]
         self._box.start(sys.executable, Path(__file__).with_name("latency.py"), ROUND_TRIP / 2, *routes)
         return [f"127.0.0.1:{port}" for port in ports]
-
-    def spawn(self, node):
-        return self._box.start(*self.program, *self.flags(node), env={"RUST_LOG": "info,openraft=off"})
 
 
 class Upgrade(ProgramTest):
@@ -45,9 +36,6 @@ class Upgrade(ProgramTest):
 
     def stop(self, node):
         self.assertEqual(self.nodes.processes.pop(node).stop(), 0)
-
-    def logs(self):
-        return "".join(process.output() for process in self.box.processes)
 
     def cluster(self, *command, check=True):
         return run(PROGRAM, "cluster", *command, "--endpoints", self.nodes.url(1), check=check)
@@ -87,14 +75,8 @@ class Upgrade(ProgramTest):
     def restart_far_behind(self, node, program):
         """Restarts a node that then needs a snapshot, and the state of `ap`, from the other release."""
         self.stop_when_safe(node)
-        other = self.nodes.url(node % 3 + 1)
-        # Write more than the `cp` log and the `ap` history retain.
-        for mode, batches in (("cp", 130), ("ap", 15)):
-            for batch in range(batches):
-                meta = {"fill": f"{batch:015000}"}
-                commands = [{"register": {"name": f"long/{at}", "owner": "o", "meta": meta}} for at in range(50)]
-                body = json.dumps({"commands": commands}).encode()
-                until("a batch is accepted", lambda: urllib.request.urlopen(f"{other}/v1/{mode}/batch", body).read())
+        for mode in ("cp", "ap"):
+            self.nodes.outgrow_history(node % 3 + 1, mode)
         covered = min(self.status(peer)["cp"]["snapshot"] for peer in self.nodes.processes)
         self.start(node, program)
         self.assertGreaterEqual(self.status(node)["cp"]["snapshot"] or 0, covered)
@@ -134,15 +116,17 @@ class Upgrade(ProgramTest):
         self.check()
 
     def tearDown(self):
-        self.assertNotRegex(self.logs(), "not well formed|malformed|cannot be applied|cannot be read")
+        check_logs(self)
 
     def test_from_the_previous_release(self):
         self.start_under_load(PREVIOUS)
+        self.assertEqual(self.status(1)["cluster_version"], PREVIOUS_VERSION)
         self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", self.endpoints))
-        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "node_unfit.* version above 3")
-        self.raise_version(PREVIOUS, CURRENT, 4)
+        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, f"node_unfit.* version above {PREVIOUS_VERSION}")
+        self.assertEqual(self.status(1)["cluster_version"], PREVIOUS_VERSION)
+        self.raise_version(PREVIOUS, CURRENT, VERSION)
 
-        # The log and the snapshots now mix both formats.
+        # The log and the snapshots now have data of both versions.
         self.restart_after_crash(2, CURRENT)
         self.restart_far_behind(1, CURRENT)
 
@@ -153,7 +137,7 @@ class Upgrade(ProgramTest):
 
 
 class AccessTokens(ProgramTest):
-    """A cluster that the previous release has provisioned moves its access tokens as the changelog says."""
+    """A cluster that the previous release has provisioned keeps its access tokens, and a lock."""
 
     HOSTS = {"db1": "127.0.0.11", "db2": "127.0.0.12", "db3": "127.0.0.13"}
 
@@ -169,12 +153,11 @@ class AccessTokens(ProgramTest):
         settings = dict(line.split("=", 1) for line in text.splitlines())
         self.servers[name] = self.box.start(*program, "--data", self.dir / f"{name}.data", "--memory", "256MiB", env=settings)
 
-    def restart_each(self, prepare=lambda name: None):
+    def restart_each(self, program):
         for name, host in self.HOSTS.items():
             until(f"{name} can stop", lambda: self.shell(f"secrets/admin cluster can-stop {name}"))
-            prepare(name)
             self.assertEqual(self.servers[name].stop(), 0)
-            self.start(name, CURRENT)
+            self.start(name, program)
             until(f"{name} serves the team", lambda: self.whereis(host))
         self.check()
 
@@ -193,11 +176,11 @@ class AccessTokens(ProgramTest):
         self.servers = {}
         machines = " ".join(f"{name}={host}" for name, host in self.HOSTS.items())
         self.shell(f"quorate provision secrets {machines}; cp -r secrets/db? .", program=PREVIOUS[0])
-        self.shell("quorate credential new team --write team/ > new; head -1 new > team.token", program=PREVIOUS[0])
-        self.shell("tail -1 new | tee -a db?/credentials")
         for name in self.HOSTS:
             self.start(name, PREVIOUS)
         until("the cluster is bootstrapped", lambda: self.shell("secrets/admin cluster"))
+        until("the admin is imported", lambda: "admin" in self.shell("secrets/admin credential list"))
+        self.shell("secrets/admin credential create team --write team/ > team.token", program=PREVIOUS[0])
 
         endpoints = ",".join(f"https://{host}:7401" for host in self.HOSTS.values())
         access = ["--endpoints", endpoints, "--tls-roots", "secrets/ca.crt", "--credential-file", "team.token"]
@@ -206,35 +189,16 @@ class AccessTokens(ProgramTest):
         self.fencing_token = int(self.lock.stdout.readline())
 
     def check_revocation(self):
-        """The servers' files still have the team's access token."""
         self.lock.terminate()
         self.lock.wait()
         self.shell("secrets/admin credential revoke team")
         for host in self.HOSTS.values():
             self.assertIn("unauthorized", self.whereis(host, check=False))
 
-    def test_under_systemd(self):
+    def test_through_a_rollback_and_an_upgrade(self):
         self.start_and_lock()
-        self.restart_each()
-        self.shell("secrets/admin cluster upgrade")
-        self.check()
-        renewal = f"quorate provision secrets db1={self.HOSTS['db1']} --cluster-id any"
-        self.assertIn("before you add one", self.shell(renewal))
-
-        self.shell(changelog_commands("credential import").replace("scp 10.0.0.1:/etc/quorate", "cp db1"))
-        self.check()
-        self.assertNotIn("before you add one", self.shell(renewal))
-
-        edit, restart = changelog_commands("systemctl restart").strip().splitlines()
-        self.assertEqual(restart.strip(), "systemctl restart quorate")
-        self.restart_each(lambda name: self.shell(edit.replace("/etc", name)))
-        self.check_revocation()
-
-    def test_with_the_flag_of_the_kubernetes_manifests(self):
-        """Each server gets the new program and the new flag in one restart, and nobody runs an import."""
-        self.start_and_lock()
-        self.restart_each(lambda name: self.shell(f"sed -i s/_CREDENTIALS=/_INITIAL_CREDENTIALS=/ {name}/quorate.env"))
-        self.shell("secrets/admin cluster upgrade")
-        until("the access tokens are imported", lambda: "team" in self.shell("secrets/admin credential list"))
+        for program in (CURRENT, PREVIOUS, CURRENT):
+            self.restart_each(program)
+        self.assertIn(f"version {VERSION} now", self.shell("secrets/admin cluster upgrade"))
         self.check()
         self.check_revocation()
