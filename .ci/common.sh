@@ -38,7 +38,7 @@ need() {
 # proxy, and tools for disks, namespaces and system calls.
 need_common() {
     need gcc libc6-dev curl jq openssl python3 chromium chromium-driver elixir erlang-jiffy prometheus nginx-light \
-        e2fsprogs iproute2 nftables strace
+        e2fsprogs iproute2 nftables strace xz-utils
 }
 
 # Installs Go from conda-forge, because Debian 12's is too old for the Go client, and puts it first
