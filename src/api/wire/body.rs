@@ -52,7 +52,8 @@ pub struct EntryBody<'a> {
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
-    /// `cp`: true if `meta` is `{}` in place of metadata above 16 KiB, which a lookup returns.
+    /// True if `meta` is `{}` in place of metadata that only a lookup returns: above 16 KiB, or
+    /// beyond 1 MiB in the response to a batch.
     #[serde(default, skip_serializing_if = "is_false")]
     pub meta_omitted: bool,
     /// The lease that the entry is bound to. The entry is deleted when the lease expires or is

@@ -126,7 +126,7 @@ fn the_backup_of_each_release_is_restored() {
 }
 
 #[test]
-fn v2_a_leader_raises_version_3_to_4_by_itself_and_no_further() {
+fn v3_a_leader_raises_version_3_to_4_by_itself_and_no_further() {
     let release =
         releases().into_iter().find(|release| release.ends_with("release-0.6.0")).unwrap();
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
