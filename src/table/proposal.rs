@@ -141,9 +141,9 @@ impl Proposal {
         (commands > 1).then_some(commands.into())
     }
 
-    /// Merges adjacent single commands of the same version, so that they share a log entry (protocol
-    /// C9). Returns the resulting proposals in order, each with the number of original proposals
-    /// that it contains.
+    /// Merges adjacent single commands of the same version, so that they share a log entry
+    /// (protocol C9). Returns the resulting proposals in order, each with the number of original
+    /// proposals that it contains.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
         let merge = |run: &[Self]| {
             let merged = v4::log::merge(run.iter().map(|proposal| &proposal.0[..]));

@@ -422,7 +422,8 @@ fn deliberate_violations_are_detected() {
     let invalid = [
         ("api/model/query.rs", "use crate::wire::body::NamesBody;"),
         ("api/model/query.rs", "use std::time::Instant;"),
-        ("table/state/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
+        ("server/raft/lease/timers.rs", "let x = super::super::super::gossip::map::Map::new();"),
+        ("table/state/names.rs", "use std::time::Instant;"),
         ("server/gossip/map.rs", "use crate::raft::types::Request;"),
         ("server/gossip/map.rs", "fn f(x: crate::http::State) {}"),
         ("server/http/handlers/names.rs", "use crate::{raft, net};"),

@@ -84,7 +84,7 @@ impl Table {
         growth
     }
 
-    /// Returns the growth by a command that gives a holder metadata of this length, in place of `current`.
+    /// Returns the growth by a command that replaces `current` with metadata of this length.
     fn entry_growth(
         &self,
         command: &Command,

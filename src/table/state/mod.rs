@@ -259,7 +259,7 @@ impl Table {
         self.apply_in_steps(log_command, events, |_| {})
     }
 
-    /// Applies one log command, and calls `after_step` after each of its writes, or else at its end.
+    /// Applies one log command, and calls `after_step` after each of its writes, or at its end.
     /// That function may take events away. A log entry can revoke a thousand leases, whose events
     /// together would be several times as large as the table (protocol M8).
     pub fn apply_in_steps(

@@ -129,12 +129,21 @@ impl Pair {
 
     /// Returns the bytes that are without a lease, or will be so without any further admission.
     fn unleased_bytes(&self) -> usize {
-        let present = self.entries().chain(self.model.waiters());
-        let unleased = present.filter_map(|entry| match entry.lease {
-            None => Some(entry.clone()),
-            Some(_) => self.model.inherited(entry),
-        });
-        unleased.map(|entry| entry_bytes(&entry.holder, entry.meta.size(), None)).sum()
+        let bytes_of = |entry: &Entry| entry_bytes(&entry.holder, entry.meta.size(), None);
+        let unleased = |entry: &Entry| {
+            let Some(lease) = &entry.lease else { return Some(bytes_of(entry)) };
+            let inherited = self.model.inherited(entry)?;
+            let (Holder::Owner(_, old), Holder::Owner(_, new)) = (&entry.holder, &inherited.holder)
+            else {
+                unreachable!("only names are inherited");
+            };
+
+            // An owner that becomes too long is cut to the heir, but has been admitted whole.
+            let suffix = old.as_str().strip_prefix(lease.as_str()).unwrap_or_default();
+            let cut_len = if new.as_str().ends_with(suffix) { 0 } else { suffix.len() };
+            Some(bytes_of(&inherited) + cut_len + cut_len / 4)
+        };
+        self.entries().chain(self.model.waiters()).filter_map(unleased).sum()
     }
 
     /// Applies a log command, and checks that no account grows by more than the leader foresees.

@@ -1,8 +1,8 @@
 //! Random log commands with every input of the table.
 //!
-//! The keys and leases come from small sets, and most fencing tokens and revisions are read from the
-//! table, so that the commands meet each other. No literal here has `..`, so a new field does not
-//! compile until it is drawn.
+//! The keys and leases come from small sets, and most fencing tokens and revisions are read from
+//! the table, so that the commands meet each other. No literal here has `..`, so a new field does
+//! not compile until it is drawn.
 
 use std::sync::LazyLock;
 
@@ -65,8 +65,8 @@ impl Inputs {
         self.one_in(one_in).then(|| draw(self))
     }
 
-    fn several<T>(&mut self, lens: &[usize], draw: impl Fn(&mut Self) -> T) -> Vec<T> {
-        (0..self.pick(lens)).map(|_| draw(self)).collect()
+    fn several<T>(&mut self, lengths: &[usize], draw: impl Fn(&mut Self) -> T) -> Vec<T> {
+        (0..self.pick(lengths)).map(|_| draw(self)).collect()
     }
 
     fn log_command(&mut self) -> LogCommand {

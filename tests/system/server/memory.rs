@@ -1,5 +1,6 @@
 //! The memory of real processes.
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -108,33 +109,26 @@ fn m8_batches_crowds_and_waiters_on_the_largest_values_stay_within_the_budget() 
         send_large(port, "POST leases", "", &lease);
 
         let put = format!("PUT names/{name}");
-        for _ in 0..5 {
-            match number % 5 {
-                0 => send_large(
-                    port,
-                    "POST batch",
-                    "",
-                    &batch(json!({ "name": name, "owner": "o" })),
-                ),
-                1 => {
-                    let takeover = json!({ "name": name, "owner": "holder", "takeover": true });
-                    send_large(port, "POST batch?keep_meta=true", "", &batch(takeover))
-                }
-                2 => {
-                    let waiter = json!({ "owner": "holder", "lease": lease["lease"] });
-                    send_large(
-                        port,
-                        &format!("{put}?keep_meta=true"),
-                        "Quorate-Wait: 500\r\n",
-                        &waiter,
-                    )
-                }
-                3 => send_large(port, &put, "", &json!({ "owner": "o", "ttl_ms": 1_000 })),
-                _ => send_large(port, &format!("GET names/{name}"), "", &Value::Null),
-            };
-        }
+        let takeover = json!({ "name": name, "owner": "holder", "takeover": true });
+        let waiter = json!({ "owner": "holder", "lease": lease["lease"] });
+        let (call, headers, body) = match number % 5 {
+            0 => ("POST batch".into(), "", batch(json!({ "name": name, "owner": "o" }))),
+            1 => ("POST batch?keep_meta=true".into(), "", batch(takeover)),
+            2 => (format!("{put}?keep_meta=true"), "Quorate-Wait: 500\r\n", waiter),
+            3 => (put, "", json!({ "owner": "o", "ttl_ms": 1_000 })),
+            _ => (format!("GET names/{name}"), "", Value::Null),
+        };
+        [(); 5].map(|()| (number % 5, send_large(port, &call, headers, &body)))
     };
-    std::thread::scope(|scope| (0..200).for_each(|number| _ = scope.spawn(move || client(number))));
+    let responses: BTreeSet<_> = std::thread::scope(|scope| {
+        let clients = Vec::from_iter((0..200).map(|number| scope.spawn(move || client(number))));
+        clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
+    });
+
+    // A server may reject a part of the crowd, but each kind of request has to reach the table.
+    for kind in [200, 200, 409, 409, 200].into_iter().enumerate() {
+        assert!(responses.contains(&kind), "{kind:?} is not among {responses:?}");
+    }
 
     // A restart replays all of it.
     for node in 0..3 {

@@ -386,7 +386,7 @@ enum OptionsRecord<'a> {
     },
 }
 
-/// Returns how the first write of a log command depends on the table, without decoding its commands.
+/// Returns how the first write of a log command depends on the table. Decodes no command.
 pub fn dependence(bytes: &[u8]) -> Dependence {
     let Ok(OptionsRecord::Write { keeps_metadata, waits, terms }) =
         minicbor::decode(bytes.get(HEADER_LEN..).unwrap_or_default())

@@ -37,7 +37,10 @@ fn wait(name: &str, owner: &str, lease: &str) -> LogCommand {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(100)
+    })]
 
     #[test]
     fn an_idempotent_retry_changes_nothing(steps in log(60)) {

@@ -1,5 +1,5 @@
 //! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24 and H11. It has no
-//! indexes, and keeps every version of everything, so that it can say what was true at any revision.
+//! indexes, and keeps every version of everything, so it can say what was true at any revision.
 //!
 //! This file has the state and its queries, [`writes`] the commands of clients, and [`leases`] the
 //! ends of leases.

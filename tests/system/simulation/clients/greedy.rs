@@ -135,7 +135,9 @@ impl Target {
 
         let before = (cluster.truth(), cluster.leading_term());
         let sending = send_request(modest, &cluster.nodes[&server].machine, &line, &header, &body);
-        let response = timeout(Duration::from_secs(6), sending).await.ok().flatten();
+        let ending = timeout(Duration::from_secs(6), sending).await;
+        let has_hung = ending.is_err();
+        let response = ending.ok().flatten();
         let is_healthy = before.0.is_faultless(servers)
             && before.1.is_some()
             && before == (cluster.truth(), cluster.leading_term());
@@ -148,7 +150,7 @@ impl Target {
                 true
             }
             // A stopping server closes its port before its process ends.
-            None if cluster.nodes[&server].is_stopping() => true,
+            None if !has_hung && cluster.nodes[&server].is_stopping() => true,
             _ => !is_healthy,
         };
         assert!(

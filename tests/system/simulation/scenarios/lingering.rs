@@ -89,10 +89,13 @@ fn m2_names_that_outlive_their_leases_stop_where_plain_names_do() {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |it| it.memory = 192 << 20);
             nodes.start_and_wait().await;
 
-            // Plain names fill three quarters of the table, and the leak could fill another seventh.
+            // Plain names fill three quarters of the table, and the leak could add a seventh.
             for batch in 0..5 {
                 let meta = json!({ "x": "x".repeat(16_000) });
-                let register = |at| json!({ "register": { "name": format!("{batch}-{at}"), "owner": "o", "meta": meta } });
+                let register = |at| {
+                    let name = format!("{batch}-{at}");
+                    json!({ "register": { "name": name, "owner": "o", "meta": meta } })
+                };
                 let commands = Vec::from_iter((0..62).map(register));
                 assert_eq!(send(&nodes, "POST batch", json!({ "commands": commands })).await, 200);
             }
