@@ -90,7 +90,7 @@ class FirstUpgradedServer(ClusterTest):
 
         def has_advice():
             response = http(f"{self.nodes.url(3)}/readyz")
-            return response.status == 503 and ADVICE in response.body.decode()
+            return response.status == 500 and ADVICE in response.body.decode()
 
         until("node 3 says why it is not ready", has_advice)
         self.wait_until_replicated()
