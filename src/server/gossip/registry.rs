@@ -429,7 +429,7 @@ impl GossipRegistry {
                 // `work` adds them to the map under this same lock.
                 let growth = growth_of(actions, options.by.as_ref(), map);
                 self.admission
-                    .reserve(growth, limits, || map.usage())
+                    .reserve(growth, None, limits, || map.usage())
                     .map_err(CommandFailure::NotApplied)?;
             }
             Ok(work(core, now))

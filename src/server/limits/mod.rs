@@ -13,7 +13,7 @@
 //! | CPU time | [`cpu`] | tenants take turns | M6 |
 //! | bytes of request bodies | [`requests`] | a tenant gets half of what the others leave | M5 |
 //! | commands and relays in progress | [`windows`] | a tenant waits for its own earlier ones | M7 |
-//! | stored entries | [`table`], [`growth`] | a tenant gets half of the last free space | M2 |
+//! | stored entries | [`table`], [`growth`], [`loans`] | a tenant gets half of what is left | M2 |
 //! | the leader's unapplied entries | [`backlog`] | commands wait, large ones separately | C17 |
 //! | bytes of unsent responses | [`requests`] | a tenant gets half of what the others leave | M5 |
 //!
@@ -24,6 +24,7 @@ mod budget;
 mod connections;
 mod cpu;
 mod growth;
+mod loans;
 mod requests;
 mod table;
 mod tenant;

@@ -26,6 +26,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate_api::memory::{Growth, TableAccount, TableUsage};
 use quorate_api::{FailureReason, without_reserve};
 
+use super::loans::Loans;
+
 /// [`TableLimits::guaranteed`] is a hundredth of the table's limit.
 const GUARANTEE_DIVISOR: usize = 100;
 
@@ -131,6 +133,7 @@ struct AdmissionState {
     has_one_tenant: bool,
     /// The growth of the commands that are admitted, but not applied yet.
     pending: Growth,
+    loans: Loans,
 }
 
 /// The space that is held for admitted commands, and has nothing to do with the reserve. It has to
@@ -151,13 +154,22 @@ impl TableAdmission {
         state.has_one_tenant = tenants <= 1;
         state.update_ceiling(usage, limits);
         state.update_baselines(usage, limits);
+
+        let one_byte = Growth::from_iter([(TableAccount::Unleased, 1)]);
+        if state.may_grow(&TableAccount::Unleased, &one_byte, usage, limits) {
+            state.loans = Loans::default();
+        }
     }
 
     /// Reserves room for some growth, or fails with [`FailureReason::Full`]. `usage` is called
     /// under the lock, so that it includes the commands whose reservations have just ended.
+    ///
+    /// `borrower` is the account of a write that stores everything under a lease, so that only an
+    /// heir makes it grow the entries without a lease.
     pub fn reserve(
         &self,
         growth: Growth,
+        borrower: Option<TableAccount>,
         limits: TableLimits,
         usage: impl FnOnce() -> TableUsage,
     ) -> Result<Reservation, FailureReason> {
@@ -166,8 +178,14 @@ impl TableAdmission {
         state.update_ceiling(&usage, limits);
 
         // A batch is rejected as a whole if one of its accounts lacks room.
-        let fits =
-            growth.accounts().all(|account| state.may_grow(account, &growth, &usage, limits));
+        let lacking = Vec::from_iter(
+            growth.accounts().filter(|account| !state.may_grow(account, &growth, &usage, limits)),
+        );
+        let fits = match (&lacking[..], borrower) {
+            ([], _) => true,
+            ([TableAccount::Unleased], Some(to)) => state.lend(to, &growth, &usage, limits),
+            _ => false,
+        };
         if !fits {
             return Err(FailureReason::Full);
         }
@@ -244,8 +262,7 @@ impl AdmissionState {
         // if the limit has fallen below the data.
         let is_leased = matches!(account, TableAccount::Leases(_));
         if is_leased && gained <= limits.guaranteed {
-            let raised_ceiling = self.inherited_bytes + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
-            return usage.bytes + total_growth <= raised_ceiling.max(limits.ceiling);
+            return self.has_room_for_guarantee(growth, usage, limits);
         }
 
         // Entries without a lease stop once they alone fill the table up to the reserve.
@@ -269,6 +286,30 @@ impl AdmissionState {
         // most its gain, and at most what all accounts together have taken of the reserve.
         let missing_from_reserve = limits.reserve_bytes().saturating_sub(free);
         gained.min(missing_from_reserve) <= free
+    }
+
+    fn has_room_for_guarantee(
+        &self,
+        growth: &Growth,
+        usage: &TableUsage,
+        limits: TableLimits,
+    ) -> bool {
+        let raised_ceiling = self.inherited_bytes + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
+        usage.bytes + self.pending.total() + growth.total() <= raised_ceiling.max(limits.ceiling)
+    }
+
+    /// Lends an account the part of a growth that is without a lease. Returns false if it cannot.
+    fn lend(
+        &mut self,
+        to: TableAccount,
+        growth: &Growth,
+        usage: &TableUsage,
+        limits: TableLimits,
+    ) -> bool {
+        let unleased = &TableAccount::Unleased;
+        let held = usage.unleased() + self.pending.bytes_of(unleased);
+        self.has_room_for_guarantee(growth, usage, limits)
+            && self.loans.lend(to, growth.bytes_of(unleased), held, limits.guaranteed)
     }
 }
 
@@ -300,7 +341,7 @@ mod tests {
                 .parse()
                 .map_or(TableAccount::Unleased, |name| TableAccount::Leases(Some(name)));
             self.admission
-                .reserve(Growth::from_iter([(account, bytes)]), LIMITS, || self.usage.clone())
+                .reserve(Growth::from_iter([(account, bytes)]), None, LIMITS, || self.usage.clone())
                 .ok()
         }
 
@@ -449,5 +490,33 @@ mod tests {
             table.usage.bytes -= released;
             assert_eq!(table.leak("large", 2), gain);
         }
+    }
+
+    #[test]
+    fn m2_each_credential_can_borrow_a_little_for_names_with_an_heir() {
+        let admission = TableAdmission::default();
+        let unleased = std::cell::Cell::new(803);
+        let usage = || TableUsage { bytes: unleased.get(), ..TableUsage::default() };
+        let lock = |name: &str, bytes: usize| {
+            admission.observe(&usage(), LIMITS, 2);
+            let growth = Growth::from_iter([(TableAccount::Unleased, bytes)]);
+            let borrower = TableAccount::Leases(name.parse().ok());
+            let is_admitted = admission.reserve(growth, Some(borrower), LIMITS, usage).is_ok();
+            unleased.update(|held| if is_admitted { held + bytes } else { held });
+            is_admitted
+        };
+
+        // One credential deletes its keys again, which is of no use to the one that leaks.
+        for _ in 0..100 {
+            lock("leak", 2);
+            assert!(lock("tidy", 1));
+            unleased.update(|held| held - 1);
+        }
+        assert_eq!(unleased.get(), 813);
+        assert!(!lock("leak", 1) && !lock("tidy", 11));
+
+        // A cleanup forgives all loans.
+        unleased.set(700);
+        assert!(lock("leak", 150) && lock("leak", 10) && !lock("leak", 1));
     }
 }

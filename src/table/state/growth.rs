@@ -84,6 +84,14 @@ impl Table {
         growth
     }
 
+    /// Returns the account of a write's first lease, if it stores every entry under a lease.
+    pub fn leased_account(&self, write: &Write) -> Option<TableAccount> {
+        let actions = write.commands.iter().map(|command| &command.action);
+        let mut leases = actions.filter(|it| it.meta().is_some()).map(Action::lease_bound_to);
+        let first = self.leases.get(leases.next()??);
+        leases.all(|it| it.is_some()).then(|| account_of(first.as_ref(), write.by.as_ref()))
+    }
+
     /// Returns the growth by a command that replaces `current` with metadata of this length.
     fn entry_growth(
         &self,
@@ -135,11 +143,8 @@ impl Table {
             )]);
         };
 
-        // A client may use only the leases of its credential. That is better evidence than the
-        // table, because the command that creates the lease may still be in progress.
         let lease = self.leases.get(id);
-        let credential = by.or(lease.as_ref().and_then(|lease| lease.credential.as_ref()));
-        let account = TableAccount::Leases(credential.cloned());
+        let account = account_of(lease.as_ref(), by);
         let Holdings { bytes, inherited, .. } = holdings_of(holder, meta_len, id);
 
         match (holder, lease.as_ref().and_then(Lease::heir)) {
@@ -176,6 +181,12 @@ impl Table {
         let id_len = id.map_or(ID_LEN_MAX, |id| id.as_str().len());
         by_account(LeaseCost::of(id_len, &Lease { terms, ..new }, Holdings::default()))
     }
+}
+
+/// Returns the account of a lease. A client may use only the leases of its credential `by`. That is
+/// better evidence than the table, because the lease's creation may still be in progress.
+fn account_of(lease: Option<&Lease>, by: Option<&CredentialName>) -> TableAccount {
+    TableAccount::Leases(by.or(lease.and_then(|lease| lease.credential.as_ref())).cloned())
 }
 
 /// Returns what each account pays for `new` beyond what it pays for `old`. What one account saves

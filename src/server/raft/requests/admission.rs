@@ -207,9 +207,11 @@ impl CommandAdmission {
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
                 // A proposal has one write until it is merged.
-                let growth =
-                    log_command.writes().first().map(|it| table.growth(it)).unwrap_or_default();
-                self.table.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
+                let write = log_command.writes().first();
+                let growth = write.map(|write| table.growth(write)).unwrap_or_default();
+                let borrower = write.and_then(|write| table.leased_account(write));
+                let usage = || self.view.now().table.usage();
+                self.table.reserve(growth, borrower, limits, usage).map(Some)
             }
         };
         table_space.map_err(CommandFailure::NotApplied)
