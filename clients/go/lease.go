@@ -26,7 +26,7 @@ const (
 
 var (
 	errOutdated = errors.New("quorate: the cluster is too old for this client: " +
-		"upgrade all servers, and run `quorate cluster upgrade`")
+		"run `quorate cluster upgrade` on 0.7.0 or later")
 	errUnrenewed = fmt.Errorf("%w the lease, because no keep-alive has succeeded in time: "+
 		"stop the work, and acquire it again", ErrLost)
 	errLeaseEnded = fmt.Errorf("%w the lease, because it has expired or was revoked: "+

@@ -10,7 +10,7 @@ use axum::Extension;
 use axum::response::IntoResponse;
 use hyper::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};
-use quorate_api::{Code, IdentError};
+use quorate_api::{Code, FailureReason, IdentError};
 use quorate_client::{Cause, Error};
 
 use super::body::{ResponseBody, TooLong};
@@ -113,6 +113,9 @@ impl From<Error> for ApiError {
             }
             Some(Cause::Rejected { code: Code::TooLarge, detail }) => {
                 Self::new(413, format!("the request is too large for the servers: {detail}"))
+            }
+            Some(Cause::Server(FailureReason::Full)) => {
+                Self::new(500, format!("{error} `quorate usage` shows what you could delete."))
             }
             Some(_) | None => Self::new(500, error.to_string()),
         }

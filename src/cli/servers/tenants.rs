@@ -262,6 +262,9 @@ fn conclude_revocation(outcomes: &[RevokeOutcome], credential: &CredentialName) 
         );
         return Exit::Usage;
     }
-    eprintln!("quorate: {credential} has no leases; `quorate usage` lists the credentials that do");
+    eprintln!(
+        "quorate: {credential} has no live leases; `quorate usage` lists those that have, and also \
+         counts leases that linger"
+    );
     Exit::Yes
 }

@@ -117,6 +117,7 @@ class FirstUpgradedServer(ClusterTest):
         health = self.box.run(PROGRAM, "health", "--http", address, "--ready", check=False)
         self.assertNotEqual(health.returncode, 0)
         self.assertIn(ADVICE, health.stdout + health.stderr)
+        until("node 3 logs the advice", lambda: ADVICE in self.nodes.processes[3].output())
 
         table = self.table(1)
         for method, path, body in [

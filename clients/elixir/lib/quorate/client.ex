@@ -87,7 +87,7 @@ defmodule Quorate.Client do
 
   @doc "Returns the error for servers that lack a feature which a request needs."
   def outdated do
-    advice = "upgrade all servers, and run `quorate cluster upgrade`"
+    advice = "run `quorate cluster upgrade` on 0.7.0 or later"
     {:error, {:refused, "the cluster is too old for this client: #{advice}"}}
   end
 

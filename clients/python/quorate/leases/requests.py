@@ -42,7 +42,7 @@ def create_lease(client: Transport, ttl: float, timeout: float | None = None) ->
     lease_id, expires_in = reply.get()
     if client.mode == "cp" and reply.incarnation is None:
         # Such a cluster would ignore the lease's epochs, so a late attempt could undo a write.
-        advice = "Upgrade all servers, and run `quorate cluster upgrade`."
+        advice = "Run `quorate cluster upgrade` on 0.7.0 or later."
         raise NotApplied("outdated", "The cluster is too old for this client.", advice)
     return Created(lease_id, reply.sent, expires_in, reply.incarnation)
 

@@ -352,10 +352,19 @@ impl MembershipChanger {
     /// Raises a version that this release only reads, once this node leads (protocol V3). It asks
     /// no member, because one that lacks the next version cannot connect to this node anyway.
     pub async fn raise_old_version(self: Arc<Self>) {
+        let mut has_warned = false;
         loop {
             let membership = self.view.membership().borrow().clone();
             if membership.version() >= PROTOCOL_VERSION_MIN {
                 return;
+            }
+
+            if !has_warned
+                && matches!(self.leadership.leader(), KnownLeader::Other(_))
+                && let Err(FailureReason::Internal(advice)) = self.view.check_version()
+            {
+                tracing::warn!("{advice}");
+                has_warned = true;
             }
 
             if is_only_read(membership.version())
