@@ -245,6 +245,22 @@ fn m8_no_command_copies_the_metadata_that_it_touches() {
     for_each_step(|pair, log_command| apply_within_memory(&mut pair.table, log_command));
 }
 
+#[test]
+fn m2_the_bytes_of_a_write_show_how_its_growth_depends_on_the_table() {
+    for_each_step(|_, log_command| {
+        let ([write], Some(proposal)) = (log_command.writes(), Proposal::encode(log_command))
+        else {
+            return;
+        };
+        let expected = match &write.commands[0].options {
+            ActionOptions { keeps_metadata: true, waits: true, .. } => Dependence::Copies,
+            ActionOptions { keeps_metadata: false, terms: None, .. } => Dependence::None,
+            _ => Dependence::Moves,
+        };
+        assert_eq!(proposal.dependence(), expected);
+    });
+}
+
 fn command(action: Action, options: ActionOptions) -> Command {
     Command { action, options, node: 1, at: UnixMillis(0) }
 }

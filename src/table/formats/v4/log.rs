@@ -371,6 +371,9 @@ fn author_of(credential: &str) -> Result<Author, Damage> {
     Ok(Author { credential })
 }
 
+/// The number of items that precede those of an [`OptionsRecord`]: the variant, and five fields.
+const ITEMS_BEFORE_OPTIONS: u64 = 6;
+
 /// The fields of a write that let it grow the table by more than its own size.
 #[derive(Decode)]
 #[cbor(flat)]
@@ -388,9 +391,13 @@ enum OptionsRecord<'a> {
 
 /// Returns how the first write of a log command depends on the table. Decodes no command.
 pub fn dependence(bytes: &[u8]) -> Dependence {
-    let Ok(OptionsRecord::Write { keeps_metadata, waits, terms }) =
-        minicbor::decode(bytes.get(HEADER_LEN..).unwrap_or_default())
-    else {
+    // A record omits its last empty fields, so that of a plain write ends before the options.
+    let record = bytes.get(HEADER_LEN..).unwrap_or_default();
+    if matches!(Decoder::new(record).array(), Ok(Some(..=ITEMS_BEFORE_OPTIONS))) {
+        return Dependence::None;
+    }
+
+    let Ok(OptionsRecord::Write { keeps_metadata, waits, terms }) = minicbor::decode(record) else {
         return Dependence::None;
     };
     match (keeps_metadata, waits, terms) {
