@@ -157,12 +157,13 @@ impl Writes {
     ) -> anyhow::Result<()> {
         arrival.check_fresh(revision)?;
         let outcomes = claimed_outcomes(write, response)?;
+
+        // The creation of an existing lease is a keep-alive, which can be too late. If the lease is
+        // live, only the write's epoch can have been rejected, which the log has to show.
         if let [Action::CreateLease { lease: Some(lease), .. }] = &write.actions[..]
             && let [Outcome::Rejected(Rejection::LeaseExpired)] = &outcomes[..]
+            && model.lease(lease, arrival.lease_scope(), revision).is_err()
         {
-            // The creation of an existing lease is a keep-alive, which can be too late.
-            let found = model.lease(lease, arrival.lease_scope(), revision);
-            ensure!(found.is_err(), "the lease is live (protocol C6)");
             return Ok(());
         }
 
