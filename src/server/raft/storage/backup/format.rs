@@ -7,7 +7,7 @@
 //! The header is a [`BackupHeader`] in the postcard format. It says where the table is from, and
 //! has the table's length and checksum. It is the same in all versions, so that any release can
 //! verify a download, and name the release that wrote a file. The table is encoded like a
-//! [snapshot](snapshot).
+//! [snapshot].
 //!
 //! A backup passes through three steps:
 //!
