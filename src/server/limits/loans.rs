@@ -33,7 +33,8 @@ impl Loans {
     /// Repays what was deleted, or never written. Nobody knows whose bytes those were, so the
     /// smallest loans go first, and a credential that leaks is the last to profit.
     fn repay(&mut self, unleased: usize) {
-        let floor = *self.floor.insert(self.floor.map_or(unleased, |floor| floor.min(unleased)));
+        let floor = self.floor.unwrap_or(unleased).min(unleased);
+        self.floor = Some(floor);
         let mut unused = self.bytes.values().sum::<usize>().saturating_sub(unleased - floor);
 
         let mut loans = Vec::from_iter(self.bytes.values_mut());

@@ -155,6 +155,7 @@ impl TableAdmission {
         state.update_ceiling(usage, limits);
         state.update_baselines(usage, limits);
 
+        // Loans are forgiven once the entries without a lease may grow again.
         let one_byte = Growth::from_iter([(TableAccount::Unleased, 1)]);
         if state.may_grow(&TableAccount::Unleased, &one_byte, usage, limits) {
             state.loans = Loans::default();
@@ -315,7 +316,13 @@ impl AdmissionState {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.admission.state().pending.subtract(&self.growth);
+        let pending = &mut self.admission.state().pending;
+        for account in self.growth.accounts() {
+            let released = self.growth.bytes_of(account);
+            let bytes = pending.bytes_of(account);
+            debug_assert!(released <= bytes, "{account:?} releases {released} of {bytes} bytes");
+        }
+        pending.subtract(&self.growth);
     }
 }
 

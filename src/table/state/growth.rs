@@ -29,7 +29,7 @@ use crate::command::{Command, Write};
 /// terms.
 pub const GROWTH_FACTOR_MAX: usize = 8;
 
-/// What the earlier commands of a batch that keeps metadata may have made of one entry.
+/// The worst case for one entry after the earlier commands of a batch that keeps metadata.
 #[derive(Default)]
 struct KeptEntry {
     meta_len: usize,
@@ -189,8 +189,8 @@ fn account_of(lease: Option<&Lease>, by: Option<&CredentialName>) -> TableAccoun
     TableAccount::Leases(by.or(lease.and_then(|lease| lease.credential.as_ref())).cloned())
 }
 
-/// Returns what each account pays for `new` beyond what it pays for `old`. What one account saves
-/// is no credit to another, or else a tenant could use its share repeatedly.
+/// Returns what each account pays for `new` beyond what it pays for `old`. One account's savings do
+/// not offset another's growth, or else a tenant could use its share repeatedly.
 fn beyond(mut new: Growth, old: &Growth) -> Growth {
     new.subtract(old);
     new
