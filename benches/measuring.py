@@ -1,11 +1,13 @@
 """The helpers that the benchmarks in Python share. They need tests/helpers/python in `sys.path`."""
 
+import os
 import resource
+import subprocess
 import sys
 import time
 from pathlib import Path
 
-from harness import http, until
+from harness import ROOT, Sandbox, http, until
 
 
 def log(line):
@@ -56,3 +58,20 @@ def restart(box, cluster, node):
     until("can-stop", lambda: box.run("quorate", *question, check=False).returncode == 0, period=1)
     cluster.processes.pop(node).stop()
     cluster.start(node)
+
+
+def output_of(script: Path) -> str:
+    return subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+
+
+def build_go_program(box: Sandbox) -> str:
+    """Returns the path of go/main.go's program. Debian ships Go libraries for a GOPATH."""
+    source = ROOT / "benches/go"
+    (box.dir / "src").mkdir()
+    (box.dir / "src/quorate").symlink_to(ROOT / "clients/go")
+    gopath = f"{box.dir}:{output_of(source / 'fetch-etcd-client')}"
+    env = {**os.environ, "GO111MODULE": "off", "GOPATH": gopath}
+    program = str(box.dir / "measure")
+    for command in (["build", "-o", program], ["vet"]):
+        subprocess.run(["go", *command, source / "main.go"], env=env, check=True)
+    return program

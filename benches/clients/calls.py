@@ -5,7 +5,6 @@ import contextlib
 import functools
 import random
 import statistics
-import subprocess
 import time
 import uuid
 from collections.abc import Awaitable, Callable
@@ -13,12 +12,10 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import aetcd
-from harness import program
 from systems import HOST, ROUND_TRIP, Connection, Systems, post
 
 CALLERS = 64
-#: The number of names in a list, and of leases that are renewed.
-NAMES = 100_000
+#: The number of leases that are renewed.
 LEASES = 10_000
 #: The TTL of leases that must not expire during a run, in seconds.
 TTL = 3600
@@ -237,53 +234,6 @@ def watch_etcd(systems: Systems) -> float:
         figure = in_turn(lambda: client.put(name, unique()) and next(changes))
         cancel()
         return figure
-
-
-# Lists
-
-
-@functools.cache
-def fill_quorate(systems: Systems) -> None:
-    for first in range(0, NAMES, 1000):
-        names = (f"listed/{number}" for number in range(first, first + 1000))
-        commands = [{"register": {"name": name, "owner": "owner"}} for name in names]
-        post(f"{systems.quorate.url}/v1/cp/batch?timeout_ms=30000", {"commands": commands})
-
-
-@functools.cache
-def fill_etcd(systems: Systems) -> None:
-    with systems.etcd.client() as client:
-        for first in range(0, NAMES, 125):
-            names = (f"listed/{number}" for number in range(first, first + 125))
-            client.transaction([], [client.transactions.put(name, "owner") for name in names], [])
-
-
-def list_quorate(systems: Systems) -> float:
-    fill_quorate(systems)
-    with systems.quorate.client() as client:
-        return timed(lambda: len(list(client.names("listed/"))) == NAMES)
-
-
-def list_etcd(systems: Systems) -> float:
-    fill_etcd(systems)
-    with systems.etcd.client() as client:
-        return timed(lambda: len(list(client.get_prefix("listed/"))) == NAMES)
-
-
-def print_list(name: str, *arguments: str) -> float:
-    command = [program(name), *arguments]
-    return timed(lambda: subprocess.check_output(command).count(b"listed/") == NAMES)
-
-
-def print_quorate(systems: Systems) -> float:
-    fill_quorate(systems)
-    flags = ["--mode=cp", f"--endpoints={systems.quorate.url}"]
-    return print_list("quorate", "names", "--prefix=listed/", *flags)
-
-
-def print_etcd(systems: Systems) -> float:
-    fill_etcd(systems)
-    return print_list("etcdctl", "get", "--prefix", "listed/", f"--endpoints={systems.etcd.url}")
 
 
 # Elixir

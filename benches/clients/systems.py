@@ -4,11 +4,10 @@ import asyncio
 import contextlib
 import functools
 import json
-import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
 
@@ -19,20 +18,17 @@ sys.modules["etcd3.etcdrpc"] = aetcd.rpc
 
 import etcd3  # noqa: E402
 import quorate  # noqa: E402
-from fleet.systems import Consul  # noqa: E402
-from harness import ROOT, Agent, Cluster, Sandbox, http, until  # noqa: E402
+import servers  # noqa: E402
+from harness import ROOT, Agent, Sandbox, http, until  # noqa: E402
 from kazoo.client import KazooClient  # noqa: E402
+from measuring import build_go_program  # noqa: E402
 
 T = TypeVar("T")
-HOST = "127.0.0.1"
+HOST: str = servers.HOST
+#: Thousands of waiters must fit, whatever the machine's memory.
+LARGE_BUDGET = "--memory=8GiB"
 #: The round trip of a delayed connection, in seconds.
 ROUND_TRIP = 0.1
-#: Returns the port through which a server's port is reached.
-Route = Callable[[int], int]
-
-
-def port_of(address: str) -> int:
-    return int(address.rpartition(":")[2])
 
 
 def report_thread_error(error: threading.ExceptHookArgs) -> None:
@@ -101,76 +97,19 @@ class Delays:
         self._loop.call_later(ROUND_TRIP / 2, writer.close)
 
 
-class Quorate:
-    def __init__(self, box: Sandbox, between_servers: Route = int) -> None:
-        class Routed(Cluster):  # type: ignore[misc]
-            def advertise(self, peers: list[str]) -> list[str]:
-                return [f"{HOST}:{between_servers(port_of(peer))}" for peer in peers]
-
-        # Thousands of waiters must fit, whatever the machine's memory.
-        self._cluster = Routed(box, flags=["--memory", "8GiB"])
-        self._leader = self._cluster.leader()
-        self.url: str = self._cluster.url(self._leader)
-        self.port = port_of(self.url)
-        #: The URLs of all servers, beginning with the leader's.
-        self.urls = sorted(self._cluster.urls, key=lambda url: url != self.url)
-
+class Quorate(servers.Quorate):  # type: ignore[misc]
     def client(self) -> Any:
         return quorate.Client(self.urls, timeout=10)
 
-    def log_index(self) -> int:
-        return int(self._cluster.status(self._leader)["applied"])
 
-
-class Etcd:
-    def __init__(self, box: Sandbox, between_servers: Route = int) -> None:
-        listeners = {box.port(): box.port() for _ in range(3)}
-        peers = {port: f"http://{HOST}:{between_servers(peer)}" for port, peer in listeners.items()}
-        members = ",".join(f"{port}={peer}" for port, peer in peers.items())
-        for port, peer in peers.items():
-            url = f"http://{HOST}:{port}"
-            flags = [f"--name={port}", f"--initial-cluster={members}"]
-            flags += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
-            flags += [f"--listen-peer-urls=http://{HOST}:{listeners[port]}"]
-            box.start("etcd", *flags, f"--initial-advertise-peer-urls={peer}")
-
-        def leads(port: int) -> bool:
-            return b"\netcd_server_is_leader 1" in http(f"http://{HOST}:{port}/metrics").body
-
-        self.port: int = until("etcd has a leader", lambda: next(filter(leads, peers), None))
-        self.url = f"http://{HOST}:{self.port}"
-
+class Etcd(servers.Etcd):  # type: ignore[misc]
     def client(self, port: int | None = None) -> Any:
         # Without the second option, all clients of a process would share one connection.
         options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
         return etcd3.client(HOST, port or self.port, grpc_options=options)
 
-    def log_index(self) -> int:
-        return int(http(f"{self.url}/v3/maintenance/status", "POST", {}).json()["raftIndex"])
 
-
-class ZooKeeper:
-    def __init__(self, box: Sandbox) -> None:
-        ports = [box.port() for _ in range(3)]
-        settings = "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n"
-        settings += f"admin.enableServer=false\nclientPortAddress={HOST}\n"
-        settings += "".join(f"server.{id}={HOST}:{box.port()}:{box.port()}\n" for id in ports)
-        for port in ports:
-            data = box.dir / f"zookeeper-{port}"
-            data.mkdir()
-            (data / "myid").write_text(str(port))
-            file = box.write(f"{port}.cfg", f"{settings}dataDir={data}\nclientPort={port}\n")
-            jars = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
-            main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-            box.start("java", "-Xmx1000m", "-cp", jars, main, file)
-
-        def leads(port: int) -> bool:
-            with socket.create_connection((HOST, port)) as connection:
-                connection.sendall(b"srvr")
-                return b"Mode: leader" in connection.makefile("rb").read()
-
-        self.port: int = until("ZooKeeper has a leader", lambda: next(filter(leads, ports), None))
-
+class ZooKeeper(servers.ZooKeeper):  # type: ignore[misc]
     def client(self) -> Any:
         client = KazooClient(f"{HOST}:{self.port}", timeout=30)
         client.start()
@@ -191,7 +130,7 @@ class Systems:
 
     @cached_property
     def quorate(self) -> Quorate:
-        return Quorate(self.box)
+        return Quorate(self.box, LARGE_BUDGET)
 
     @cached_property
     def etcd(self) -> Etcd:
@@ -203,11 +142,11 @@ class Systems:
 
     @cached_property
     def distant_quorate(self) -> Quorate:
-        return Quorate(self.box, self.delays.to)
+        return Quorate(self.box, LARGE_BUDGET, route=self.delays.to)
 
     @cached_property
     def distant_etcd(self) -> Etcd:
-        return Etcd(self.box, self.delays.to)
+        return Etcd(self.box, route=self.delays.to)
 
     @cached_property
     def agent(self) -> str:
@@ -215,10 +154,14 @@ class Systems:
 
     @cached_property
     def consul_agent(self) -> str:
-        url: str = Consul(self.box).start_agents(1)[0]
+        url: str = servers.Consul(self.box).start_agents(1)[0]
         # A session needs the health check of the agent's node.
         until("Consul", lambda: http(f"{url}/v1/session/create", "PUT").status == 200)
         return url
+
+    @cached_property
+    def go_program(self) -> str:
+        return str(build_go_program(self.box))
 
     @cached_property
     def elixir_library(self) -> str:

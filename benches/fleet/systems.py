@@ -3,14 +3,9 @@
 An instance is a pair of a service's name and an address, and has one passing health check.
 """
 
-import json
-
+import servers
 from harness import Cluster, http, until
 from measuring import put, restart, start_lock
-
-SERVERS = (1, 2, 3)
-# The timeout in seconds of a step whose work grows with the catalog or the fleet.
-LOAD_TIMEOUT = 600
 
 
 def batches(items, length):
@@ -69,47 +64,15 @@ class Quorate:
         restart(self._box, self._cluster, node)
 
 
-class Consul:
-    """Each process has the default ports, and a loopback address of its own."""
-
+class Consul(servers.Consul):
     # A transaction has at most 64 operations, and an instance needs three.
     BATCH_LEN = 63
     # The agent keeps such a result up to date in the background.
     QUERY = "/v1/health/service/{}?cached"
-    SERVER_ADDRESS = "127.0.1.{}"
 
     # These count all packets of the agents, including gossip, except for their own HTTP clients.
     packet_filters = [f"ip {end} 127.0.2.0/24 th sport != 8500 th dport != 8500" for end in ("saddr", "daddr")]
     socket_filter = "src 127.0.2.0/24 and dport = 8300"
-
-    def __init__(self, box):
-        self._box = box
-        self._url = f"http://{self.SERVER_ADDRESS.format(1)}:8500"
-        self.servers = {node: self._start_server(node) for node in SERVERS}
-        self.agents = []
-        self._wait_until_healthy()
-
-    def _start(self, address, **settings):
-        settings |= {
-            "node_name": address.replace(".", "-"),
-            "data_dir": str(self._box.dir / address),
-            "bind_addr": address,
-            "client_addr": address,
-            "retry_join": [self.SERVER_ADDRESS.format(node) for node in SERVERS],
-            "disable_update_check": True,
-        }
-        file = self._box.write(f"{address}.json", json.dumps(settings))
-        return self._box.start("consul", "agent", "-config-file", file)
-
-    def _start_server(self, node):
-        return self._start(self.SERVER_ADDRESS.format(node), server=True, bootstrap_expect=len(SERVERS))
-
-    def _wait_until_healthy(self):
-        def is_healthy(node):
-            url = f"http://{self.SERVER_ADDRESS.format(node)}:8500/v1/operator/autopilot/health"
-            return (http(url).json() or {}).get("FailureTolerance") == 1
-
-        until("Consul is healthy", lambda: all(map(is_healthy, SERVERS)), LOAD_TIMEOUT, period=1)
 
     def add(self, instances):
         operations = []
@@ -123,19 +86,7 @@ class Consul:
                 {"Check": {"Verb": "set", "Check": {**check, "Node": node, "ServiceID": name}}},
             ]
         for batch in batches(operations, self.BATCH_LEN):
-            put(f"{self._url}/v1/txn", batch)
+            put(f"{self.url}/v1/txn", batch)
 
     def start_lock(self, _name):
         """Returns None. `consul lock` needs an agent, whose traffic it would distort."""
-
-    def start_agents(self, count):
-        addresses = [f"127.0.2.{number + 1}" for number in range(count)]
-        self.agents += [self._start(address) for address in addresses]
-        urls = [f"http://{address}:8500" for address in addresses]
-        until("the agents have joined", lambda: all(http(f"{url}/v1/status/leader").json() for url in urls))
-        return urls
-
-    def restart(self, node):
-        self.servers[node].stop()
-        self.servers[node] = self._start_server(node)
-        self._wait_until_healthy()

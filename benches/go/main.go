@@ -1,5 +1,6 @@
 // Measures one workload through the Go client of Quorate or of etcd, and prints the operations a
-// second. The script `run` builds and starts it.
+// second, or the milliseconds of a list or a local copy. The scripts `run` here and in ../clients
+// build and start it.
 package main
 
 import (
@@ -34,7 +35,9 @@ const (
 var (
 	system    = flag.String("system", "quorate", "quorate or etcd")
 	endpoints = flag.String("endpoints", "", "the servers' URLs, separated by commas")
-	workload  = flag.String("workload", "lookups", "lookups, registrations or handovers")
+	workload  = flag.String("workload", "lookups", "lookups, registrations, handovers, list or copy")
+	listed    = flag.String("listed", "", "the prefix of a list or copy")
+	count     = flag.Int("count", 0, "the number of names under that prefix, which count from 0")
 	callers   = flag.Int("callers", 1, "the number of goroutines")
 	length    = flag.Duration("length", time.Second, "the measured time")
 	profile   = flag.String("profile", "", "a file for the client's CPU profile")
@@ -51,6 +54,11 @@ type client interface {
 	lookUp(name string) (owner string)
 	// newLock returns a function that acquires a lock, always under the same lease.
 	newLock(name string) (acquire func() (release func()))
+	// list reads all names under a prefix, and returns their number.
+	list(prefix string) int
+	// loadCopy reads them into a local copy that follows their changes, and closes it again. It
+	// returns the owner that the copy had for one name.
+	loadCopy(prefix, name string) (owner string)
 }
 
 func main() {
@@ -60,6 +68,7 @@ func main() {
 	urls := strings.Split(*endpoints, ",")
 
 	var operations []func()
+	figureOf := measure
 	switch *workload {
 	case "lookups":
 		operations = slices.Repeat([]func(){lookUp(connect(urls))}, *callers)
@@ -69,13 +78,17 @@ func main() {
 		for range *callers {
 			operations = append(operations, takeTurn(connect(urls)))
 		}
+	case "list":
+		operations, figureOf = []func(){list(connect(urls))}, measureDuration
+	case "copy":
+		operations, figureOf = []func(){loadCopy(connect(urls))}, measureDuration
 	}
 
 	if *profile != "" {
 		must(0, pprof.StartCPUProfile(must(os.Create(*profile))))
 		defer pprof.StopCPUProfile()
 	}
-	fmt.Println(measure(operations))
+	fmt.Println(figureOf(operations))
 }
 
 func lookUp(c client) func() {
@@ -92,6 +105,24 @@ func lookUp(c client) func() {
 func register(c client) func() {
 	var sequence atomic.Int64
 	return func() { c.register(fmt.Sprint(prefix, sequence.Add(1))) }
+}
+
+func list(c client) func() {
+	return func() {
+		if c.list(*listed) != *count {
+			panic("a list has another length")
+		}
+	}
+}
+
+func loadCopy(c client) func() {
+	// This name is the last in byte order, if the count is a power of ten.
+	name := fmt.Sprint(*listed, *count-1)
+	return func() {
+		if !strings.HasPrefix(c.loadCopy(*listed, name), owner) {
+			panic("a local copy lacks a name")
+		}
+	}
 }
 
 var holders atomic.Int64
@@ -137,6 +168,20 @@ func measure(operations []func()) float64 {
 	return rate
 }
 
+// measureDuration repeats the only operation, and returns its mean milliseconds. It times whole
+// operations, because one can take longer than the measured time.
+func measureDuration(operations []func()) (mean float64) {
+	for range []string{"warm-up", "measurement"} {
+		began := time.Now()
+		done := 0
+		for ; time.Since(began) < *length; done++ {
+			operations[0]()
+		}
+		mean = 1000 * time.Since(began).Seconds() / float64(done)
+	}
+	return mean
+}
+
 func must[T any](value T, err error) T {
 	if err != nil {
 		panic(err)
@@ -168,6 +213,17 @@ func (c quorateClient) newLock(name string) func() func() {
 	}
 }
 
+func (c quorateClient) list(prefix string) int {
+	return len(must(c.Names(ctx, prefix)).Entries)
+}
+
+func (c quorateClient) loadCopy(prefix, name string) string {
+	local := must(c.LocalCopy(ctx, quorate.Filter{NamePrefixes: []string{prefix}}))
+	defer local.Close()
+	entry, _ := local.Whereis(name)
+	return entry.Owner
+}
+
 type etcdClient struct{ *clientv3.Client }
 
 func newEtcd(urls []string) client {
@@ -192,4 +248,23 @@ func (c etcdClient) newLock(name string) func() func() {
 		must(0, mutex.Lock(ctx))
 		return func() { must(0, mutex.Unlock(ctx)) }
 	}
+}
+
+func (c etcdClient) list(prefix string) int {
+	return len(must(c.Get(ctx, prefix, clientv3.WithPrefix())).Kvs)
+}
+
+// loadCopy reads a map, and watches from its revision, because etcd's client has no local copy.
+func (c etcdClient) loadCopy(prefix, name string) string {
+	response := must(c.Get(ctx, prefix, clientv3.WithPrefix()))
+	entries := make(map[string][]byte, len(response.Kvs))
+	for _, entry := range response.Kvs {
+		entries[string(entry.Key)] = entry.Value
+	}
+
+	watching, stop := context.WithCancel(ctx)
+	defer stop()
+	from := clientv3.WithRev(response.Header.Revision + 1)
+	<-c.Watch(watching, prefix, clientv3.WithPrefix(), from, clientv3.WithCreatedNotify())
+	return string(entries[name])
 }

@@ -1,10 +1,8 @@
-//! The measured systems, each with its default settings: how to start it, and how to find its
-//! leader.
+//! The measured systems: how to run their servers, and how to find their leaders. The servers'
+//! arguments come from `benches/servers.py`, which all benchmarks share.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -33,8 +31,7 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The time in which a snapshot that is due begins. Quorate postpones one by up to 10 s, and checks
 /// once a second.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(11);
-/// The maximum number of ports that a server of any system needs.
-const PORTS_PER_NODE: usize = 3;
+const LAUNCHER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../servers.py");
 /// The pause between two retries while no node serves.
 const RETRY_PERIOD: Duration = Duration::from_millis(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,84 +77,24 @@ impl System {
 
     /// Returns the version that the program reports. An error says how to install the program.
     pub fn version(&self) -> anyhow::Result<String> {
-        let (args, command) = match self.kind {
-            Kind::Quorate => (vec!["--version".to_owned()], "cargo build --release"),
-            Kind::Etcd => {
-                (vec!["--version".to_owned()], "PATH=$(benches/side_by_side/fetch-etcd):$PATH")
-            }
-            Kind::ZooKeeper => (
-                java("org.apache.zookeeper.version.VersionInfoMain"),
-                "apt-get install zookeeper default-jre-headless libslf4j-java",
-            ),
+        let command = match self.kind {
+            Kind::Quorate => "cargo build --release",
+            Kind::Etcd => "PATH=$(benches/side_by_side/fetch-etcd):$PATH",
+            Kind::ZooKeeper => "apt-get install zookeeper default-jre-headless libslf4j-java",
             Kind::Floor => return Ok(env!("CARGO_PKG_VERSION").to_owned()),
         };
-        let line = first_line(&self.program, &args)
+        let line = first_line(&self.program, &self.ask_launcher(Vec::new())?.concat())
             .with_context(|| format!("{} needs `{command}`", self.name))?;
         let number = line.split(' ').find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
         Ok(number.with_context(|| format!("there is no version in {line:?}"))?.to_owned())
     }
 
-    fn configure(
-        &self,
-        node: usize,
-        addrs: &BTreeMap<usize, Vec<SocketAddr>>,
-        dir: &Path,
-    ) -> anyhow::Result<Process> {
-        let data = dir.join(node.to_string());
-        fs::create_dir(&data)?;
-        let http = addrs[&node][0];
-        let peer = addrs[&node][1];
-        let advertised = |at: &[SocketAddr]| if self.round_trip.is_some() { at[2] } else { at[1] };
-        let cluster = |of: &dyn Fn(usize, &[SocketAddr]) -> String| {
-            addrs.iter().map(|(node, at)| of(*node, at)).collect::<Vec<_>>()
-        };
-        let mut args = match self.kind {
-            Kind::Quorate => vec![
-                "serve".to_owned(),
-                format!("--name=node-{node}"),
-                format!("--seeds={}", cluster(&|_, at| advertised(at).to_string()).join(",")),
-                format!("--http={http}"),
-                format!("--peer={peer}"),
-                format!("--advertise-peer={}", advertised(&addrs[&node])),
-                format!("--data={}", data.display()),
-            ],
-            Kind::Etcd => vec![
-                format!("--name=n{node}"),
-                format!(
-                    "--initial-cluster={}",
-                    cluster(&|node, at| format!("n{node}=http://{}", advertised(at))).join(",")
-                ),
-                format!("--listen-client-urls=http://{http}"),
-                format!("--advertise-client-urls=http://{http}"),
-                format!("--listen-peer-urls=http://{peer}"),
-                format!("--initial-advertise-peer-urls=http://{}", advertised(&addrs[&node])),
-                format!("--data-dir={}", data.display()),
-            ],
-            Kind::ZooKeeper => {
-                fs::write(data.join("myid"), node.to_string())?;
-                let servers = cluster(&|node, at| {
-                    format!("server.{node}=127.0.0.1:{}:{}", at[1].port(), at[2].port())
-                });
-                let config = format!(
-                    "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n\
-                     admin.enableServer=false\n4lw.commands.whitelist=srvr\ndataDir={}\n\
-                     clientPortAddress=127.0.0.1\nclientPort={}\n{}\n",
-                    data.display(),
-                    http.port(),
-                    servers.join("\n"),
-                );
-                let file = data.join("zoo.cfg");
-                fs::write(&file, config)?;
-                // The heap size that ZooKeeper's start script uses.
-                let heap = "-Xmx1000m".to_owned();
-                [vec![heap], java(zookeeper::MAIN), vec![file.display().to_string()]].concat()
-            }
-            Kind::Floor => vec![format!("--floor={http}")],
-        };
-        if self.kind == Kind::Quorate && self.has_large_budget {
-            args.push("--memory=8GiB".to_owned());
-        }
-        Ok(Process::new(self.program.clone(), args, dir.join(format!("{node}.log"))))
+    /// Returns the arguments of each server, given a directory and each server's ports. Given
+    /// nothing, returns the arguments that print the version.
+    fn ask_launcher(&self, mut args: Vec<String>) -> anyhow::Result<Vec<Vec<String>>> {
+        let kind = self.kind.to_possible_value().context("each kind has a name")?;
+        args.insert(0, kind.get_name().to_owned());
+        Ok(serde_json::from_str(&first_line(LAUNCHER, &args)?)?)
     }
 
     /// Starts a cluster of empty nodes, and waits until each node serves requests.
@@ -179,28 +116,38 @@ impl System {
             tempfile::tempdir_in(generator.parent().context("the generator has no directory")?)?;
         // The previous system's unwritten data must not slow this one down.
         rustix::fs::sync();
+
         let count = if self.kind == Kind::Floor { 1 } else { voters };
-        let free = free_addresses(count * PORTS_PER_NODE)?;
-        let addrs =
-            (1..).zip(free.chunks(PORTS_PER_NODE).map(<[_]>::to_vec)).collect::<BTreeMap<_, _>>();
-        let node = |(id, at): (&usize, &Vec<SocketAddr>)| {
-            Ok(Node { addr: at[0], process: self.configure(*id, &addrs, data.path())? })
-        };
-        let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
-        let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
+        let free = free_addresses(count * 4)?;
+        let (addrs, _) = free.as_chunks();
+        let mut layout = vec![data.path().display().to_string()];
         let mut proxies = JoinSet::new();
-        if let Some(round_trip) = self.round_trip {
-            for at in addrs.values() {
-                proxies.spawn(delay::serve(at[2], at[1], round_trip / 2));
+        for &[client, peer, proxy, election] in addrs {
+            let mut advertised = peer;
+            if let Some(round_trip) = self.round_trip {
+                proxies.spawn(delay::serve(proxy, peer, round_trip / 2));
+                advertised = proxy;
             }
+            let ports = [client, peer, advertised, election].map(|addr| addr.port().to_string());
+            layout.push(ports.join(","));
         }
+
+        let commands = match self.kind {
+            Kind::Floor => vec![vec![format!("--floor={}", free[0])]],
+            _ => self.ask_launcher(layout)?,
+        };
+        let mut nodes = Vec::new();
+        for (mut args, &[addr, ..]) in commands.into_iter().zip(addrs) {
+            if self.kind == Kind::Quorate && self.has_large_budget {
+                args.push("--memory=8GiB".to_owned());
+            }
+            let log = data.path().join(format!("{}.log", nodes.len() + 1));
+            nodes.push(Node { addr, process: Process::new(self.program.clone(), args, log) });
+        }
+
+        let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
         Ok(Cluster { kind: self.kind, mode: self.mode, nodes, fresh, data, _proxies: proxies })
     }
-}
-
-/// Returns the arguments that run one of ZooKeeper's programs.
-fn java(main: &str) -> Vec<String> {
-    vec!["-cp".to_owned(), zookeeper::JARS.join(":"), main.to_owned()]
 }
 
 pub struct Node {

@@ -8,10 +8,6 @@ use bytes::{Buf, BufMut, Bytes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// The server and its logging library, as installed by Debian's packages.
-pub const JARS: [&str; 2] = ["/usr/share/java/zookeeper.jar", "/usr/share/java/slf4j-simple.jar"];
-/// The class that runs a server.
-pub const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
 /// A server expires a session that has been idle for this long.
 const SESSION_TIMEOUT_MS: i32 = 40_000;
 /// The opcode that marks a failed operation of a transaction, and also the end of the transaction.

@@ -1,0 +1,127 @@
+"""The workloads that read all names under a prefix. Each function measures one round of one client.
+
+A call is repeated on a client that is already connected, and its figure is the mean milliseconds.
+"""
+
+import functools
+import json
+import subprocess
+import time
+from typing import NamedTuple
+
+from calls import in_turn
+from harness import program
+from systems import Systems, post
+
+#: The minimum length of a round, and of its warm-up.
+SECONDS = 0.3
+#: Quorate postpones a snapshot by up to 10 s, and checks once a second.
+SNAPSHOT_SECONDS = 11
+OWNER = "10.0.0.5:8080"
+
+
+class Listed(NamedTuple):
+    """The names under one prefix."""
+
+    length: int
+    value_bytes: int = 0
+
+    @property
+    def prefix(self) -> str:
+        return "large/" if self.value_bytes else f"{self.length}/"
+
+    def __str__(self) -> str:
+        values = f" with {self.value_bytes // 1000} KB each" if self.value_bytes else ""
+        return f"{self.length:,} names{values}"
+
+
+@functools.cache
+def fill(systems: Systems, lists: tuple[Listed, ...]) -> None:
+    """Writes the same names to both systems. A value of etcd has the owner and the metadata."""
+    with systems.etcd.client() as etcd:
+        for listed in lists:
+            meta = {"meta": {"data": "x" * listed.value_bytes}} if listed.value_bytes else {}
+            value = OWNER + "".join(map(json.dumps, meta.values()))
+
+            # A transaction of etcd has at most 128 operations.
+            for first in range(0, listed.length, 125):
+                numbers = range(first, min(first + 125, listed.length))
+                names = [f"{listed.prefix}{number}" for number in numbers]
+                etcd.transaction([], [etcd.transactions.put(name, value) for name in names], [])
+                commands = [{"register": {"name": name, "owner": OWNER, **meta}} for name in names]
+                post(f"{systems.quorate.url}/v1/cp/batch?timeout_ms=30000", {"commands": commands})
+
+    # Large transactions grow a buffer that some versions of etcd then copy for every request.
+    systems.etcd.restart()
+    time.sleep(SNAPSHOT_SECONDS)
+
+
+# Python
+
+
+def list_quorate(systems: Systems, listed: Listed) -> float:
+    with systems.quorate.client() as client:
+        return in_turn(lambda: len(list(client.names(listed.prefix))) == listed.length, SECONDS)
+
+
+def list_etcd(systems: Systems, listed: Listed) -> float:
+    with systems.etcd.client() as client:
+        return in_turn(
+            lambda: len(list(client.get_prefix(listed.prefix))) == listed.length, SECONDS
+        )
+
+
+def copy_quorate(systems: Systems, listed: Listed) -> float:
+    def load() -> bool:
+        with client.view(name_prefixes=[listed.prefix]) as view:
+            return len(view.next()) == listed.length
+
+    with systems.quorate.client() as client:
+        return in_turn(load, SECONDS)
+
+
+def copy_etcd(systems: Systems, listed: Listed) -> float:
+    """etcd's clients have no local copy, so this reads a dictionary, and watches from there."""
+
+    def load() -> bool:
+        response = client.get_prefix_response(listed.prefix)
+        entries = {each.key: each for each in response.kvs}
+        start = response.header.revision + 1
+        watch = client.add_watch_prefix_callback(listed.prefix, id, start_revision=start)
+        client.cancel_watch(watch)
+        return len(entries) == listed.length
+
+    with systems.etcd.client() as client:
+        return in_turn(load, SECONDS)
+
+
+# Go
+
+
+def in_go(workload: str, system: str, systems: Systems, listed: Listed) -> float:
+    # etcd's client would take turns among several endpoints.
+    urls = systems.quorate.urls if system == "quorate" else [systems.etcd.url]
+    flags = [f"-system={system}", f"-endpoints={','.join(urls)}", f"-workload={workload}"]
+    flags += [f"-listed={listed.prefix}", f"-count={listed.length}", f"-length={SECONDS}s"]
+    return float(systems.box.run(systems.go_program, *flags).stdout)
+
+
+# The command line
+
+
+def print_list(listed: Listed, name: str, *arguments: str) -> float:
+    command = [program(name), *arguments]
+    output = subprocess.check_output(command)
+    assert output.count(listed.prefix.encode()) == listed.length, "the output lacks names"
+    assert len(output) > listed.length * listed.value_bytes, "the output lacks values"
+    return in_turn(lambda: subprocess.call(command, stdout=subprocess.DEVNULL) == 0, SECONDS)
+
+
+def print_quorate(systems: Systems, listed: Listed) -> float:
+    flags = ["--mode=cp", f"--endpoints={systems.quorate.url}"]
+    return print_list(listed, "quorate", "names", f"--prefix={listed.prefix}", *flags)
+
+
+def print_etcd(systems: Systems, listed: Listed) -> float:
+    flags = [f"--endpoints={systems.etcd.url}"]
+    return print_list(listed, "etcdctl", "get", "--prefix", listed.prefix, *flags)
