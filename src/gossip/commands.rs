@@ -2,8 +2,8 @@
 //! Commands for leases are passed on to `leases.rs`.
 //!
 //! A command is checked in the same order as in `cp` (protocol C6), and then becomes an operation
-//! that is applied immediately and replicated later. Only the registration of a free name may first
-//! wait for another node: see [`CommandHandler::attempt`].
+//! that is applied immediately and replicated later. The registration of a free name may first
+//! wait for another node: see [`CommandHandler::attempt`]. `catch_up.rs` has the other waits.
 //!
 //! A *grant* is one registration or membership, and its *holder* is a name with its owner, or a
 //! group with its member. Nodes grant independently, so one key (a name, or a member of a group)
@@ -36,7 +36,7 @@ use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::OpId;
 use crate::crdt::visibility::Visibility;
 use crate::effects::Executed;
-use crate::leases::{LeaseHandler, LeaseView, may_act};
+use crate::leases::{LeaseHandler, may_act};
 use crate::reservations::{Advice, Attempt, Claims, Inquiry};
 
 /// Maximum number of removals that wait for their grant to arrive from a peer. The limit is needed
@@ -239,10 +239,7 @@ impl CommandHandler<'_> {
             inquiry.await_peers(&replica.map, *now);
         }
 
-        // The client may be unable to renew its lease until it has the response, so stop waiting
-        // well before the lease expires.
-        if let Some(terms) = lease.and_then(|lease| self.leases.view().terms(lease)) {
-            let wait_ms_max = terms.ttl_ms * 3 / 4;
+        if let Some(wait_ms_max) = lease.and_then(|lease| self.leases.view().wait_ms_max(lease)) {
             inquiry.limit(wait_ms_max);
         }
 
@@ -531,42 +528,6 @@ fn rejection_naming(grant: Arc<Grant>, condition: &Condition) -> Rejection {
     match condition {
         Condition::Absent => Rejection::NameExists { current },
         _ => Rejection::NameTaken { current },
-    }
-}
-
-/// Returns whether a command would change nothing here: a delete finds nothing, or a write finds
-/// its own values. An earlier write may still be on the way from a peer, so the caller catches up
-/// first (protocol A17).
-pub fn changes_nothing(leases: LeaseView, action: &Action) -> bool {
-    let grants = &leases.replica.map.grants;
-    let member_slot = |group, member| grants.groups().get(group)?.slots.get(member);
-    let shown = |slot| ShownEntry::of(slot, &grants.visibility);
-    let has_values = |shown: ShownEntry, lease: &Option<LeaseId>, meta: &Meta| {
-        shown.newest().grant.lease == *lease && shown.newest().meta() == meta
-    };
-
-    match action {
-        Action::Register { condition: Condition::Takeover | Condition::Absent, .. }
-        | Action::CreateLease { .. } => false,
-        Action::Register { name, owner, meta, lease, .. } => {
-            grants.names().get(name).and_then(shown).is_some_and(|shown| {
-                matches!(&shown.best.grant.holder, Holder::Owner(_, current) if current == owner)
-                    && has_values(shown, lease, meta)
-            })
-        }
-        Action::Join { group, member, meta, lease } => member_slot(group, member)
-            .and_then(shown)
-            .is_some_and(|shown| has_values(shown, lease, meta)),
-
-        Action::Unregister { name, token: None } => {
-            grants.names().get(name).and_then(shown).is_none()
-        }
-        Action::Leave { group, member, token: None } => {
-            member_slot(group, member).and_then(shown).is_none()
-        }
-        Action::RevokeLease { lease, .. } => !leases.is_decided(lease),
-        // A delete with a fencing token also removes a grant that arrives later.
-        Action::Unregister { .. } | Action::Leave { .. } => false,
     }
 }
 

@@ -31,7 +31,7 @@ use quorate_api::{
 };
 
 use crate::clock::{HybridClock, Now};
-use crate::commands::{self, CommandHandler};
+use crate::commands::CommandHandler;
 use crate::config::CoreConfig;
 use crate::conflicts::{ConflictResolver, RecordRetention};
 use crate::contacts::PeerContacts;
@@ -389,12 +389,6 @@ impl Core {
     pub fn abandon(&mut self, inquiry: &mut Inquiry) {
         self.claims.withdraw(inquiry);
         inquiry.unwatch(&mut self.replica.competitors);
-    }
-
-    /// Returns whether a command would change nothing here. An earlier write may still be on the
-    /// way from a peer, so catch up before executing the command (protocol A17).
-    pub fn changes_nothing(&self, action: &Action) -> bool {
-        commands::changes_nothing(self.lease_view(), action)
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.

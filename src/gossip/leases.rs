@@ -189,6 +189,12 @@ impl LeaseView<'_> {
             || self.contacts.peers_in_reach().is_empty()
     }
 
+    /// Returns how long a command under this lease may wait for other nodes. The client may be
+    /// unable to renew the lease until it has the response.
+    pub fn wait_ms_max(&self, lease: &LeaseId) -> Option<u64> {
+        self.terms(lease).map(|terms| terms.ttl_ms * 3 / 4)
+    }
+
     /// Returns this process's timer for a lease, and its deadline.
     fn own_timer(&self, lease: &LeaseId) -> Option<OwnTimer> {
         for timer in self.replica.map.timers.supporting(lease) {

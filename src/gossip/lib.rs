@@ -19,6 +19,7 @@ macro_rules! observe {
 }
 
 // The README lists these modules in reading order, under "Reading the code".
+mod catch_up;
 mod certainty;
 mod clock;
 mod commands;

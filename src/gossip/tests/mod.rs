@@ -13,6 +13,7 @@
 
 mod bounded_steps;
 mod bridge;
+mod catch_ups;
 mod certainty;
 mod charges;
 mod clocks;

@@ -1,10 +1,6 @@
-//! The facts from which a server decides how long a request waits for peers (protocol A8, A17 and
-//! M7).
+//! The facts from which a server decides how long a request waits for peers (protocol A8 and M7).
 
-use quorate_api::{Action, DeleteOutcome, Meta, Outcome};
-use test_kit::text;
-
-use super::cluster::{SimConfig, TestCluster, granted, unregister};
+use super::cluster::{SimConfig, TestCluster, granted};
 
 /// Returns a cluster with a round trip of 2 ms.
 fn fast_cluster(size: u64) -> TestCluster {
@@ -55,36 +51,4 @@ fn m7_a_write_is_in_transit_until_each_peer_has_confirmed_it_or_has_stalled() {
 
     // A peer that has stalled does not hold up further writes.
     assert_eq!(time_in_transit_ms("third", &[]), 2);
-}
-
-#[test]
-fn a17_a_delete_has_to_catch_up_exactly_if_it_would_be_rejected_for_lack_of_its_target() {
-    let mut cluster = fast_cluster(2);
-    for has_arrived in [true, false] {
-        let lease = cluster.lease(1, 60_000);
-        let token = granted(cluster.register(1, "by-token", "o")).token;
-        granted(cluster.register(1, "by-name", "o"));
-        let join =
-            Action::Join { group: text("g"), member: text("m"), meta: Meta::empty(), lease: None };
-        granted(cluster.execute(1, join));
-        if has_arrived {
-            cluster.run(10);
-        }
-
-        // A delete with a fencing token does not need its target, because the node remembers the
-        // removal.
-        for (delete, needs_target) in [
-            (unregister("by-name", None), true),
-            (unregister("by-token", Some(token)), false),
-            (Action::Leave { group: text("g"), member: text("m"), token: None }, true),
-            (Action::RevokeLease { lease, by: None }, true),
-        ] {
-            let finds_nothing = cluster.nodes[&2].changes_nothing(&delete);
-            assert_eq!(finds_nothing, needs_target && !has_arrived, "{delete:?}");
-
-            let outcome = cluster.execute(2, delete);
-            assert_eq!(outcome == Outcome::Ended(DeleteOutcome::Now), !finds_nothing);
-        }
-        cluster.run(10);
-    }
 }

@@ -7,7 +7,7 @@
 //! limited time in these cases, and then goes ahead even if no peer has responded:
 //!
 //! - It uses an unknown lease, which the client may just have created through another node.
-//! - It would change nothing, although an earlier write may still be on its way (protocol A17).
+//! - It acts on an entry that an earlier write at another node may have changed (protocol A17).
 //! - It registers a free name. The node asks the name's *arbiter*, a node chosen by hashing the
 //!   name, for a *reservation*, so that two nodes do not grant the name together (protocol A16).
 //!
@@ -110,23 +110,30 @@ impl Registry for GossipRegistry {
         // The client may have created its lease through another node a moment ago.
         self.await_leases(action.lease_bound_to(), options.deadline).await;
 
-        self.clear_reused_lease(&action, options).await?;
-
         let actions = std::slice::from_ref(&action);
-        self.catch_up_before_no_ops(actions, options.deadline).await;
+        let mut has_caught_up = false;
+        let ExecutedCommand { operation, timestamp, mut reply } = loop {
+            self.clear_reused_lease(&action, options).await?;
 
-        // A registration may have to ask the name's arbiter first (protocol A16). Any other command
-        // takes a single step of the core.
-        let ExecutedCommand { operation, timestamp, mut reply } = match action {
-            // Boxed, so that other commands do not pay for the size of this future.
-            Action::Register { .. } if options.reserves => {
-                Box::pin(self.register(&action, options)).await?
+            // A registration may have to ask the name's arbiter first (protocol A16). Any other
+            // command takes a single step of the core.
+            let executed = match action {
+                // Boxed, so that other commands do not pay for the size of this future.
+                Action::Register { .. } if options.reserves => {
+                    Box::pin(self.register(&action, options, has_caught_up)).await?
+                }
+                _ => self.step_if_current(actions, options, has_caught_up, |core, now| {
+                    let executed = core.execute(options.by.as_ref(), &action, now);
+                    let is_reserved = false;
+                    self.build_executed(core, now, executed, is_reserved)
+                })?,
+            };
+            if let Some(executed) = executed {
+                break executed;
             }
-            _ => self.step_if_admitted(actions, options, |core, now| {
-                let executed = core.execute(options.by.as_ref(), &action, now);
-                let is_reserved = false;
-                self.build_executed(core, now, executed, is_reserved)
-            })?,
+
+            self.catch_up_for(actions, options.deadline).await;
+            has_caught_up = true;
         };
 
         // The command has taken effect, so nothing below may report it as not applied.
@@ -141,20 +148,27 @@ impl Registry for GossipRegistry {
         actions: Vec<Action>,
         options: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        self.catch_up_before_no_ops(&actions, options.deadline).await;
+        let mut has_caught_up = false;
+        let (operations, timestamp, mut reply) = loop {
+            // The whole batch is one step of the core, so no other request sees a part of it here.
+            let executed =
+                self.step_if_current(&actions, options, has_caught_up, |core, now| {
+                    let mut operations = Vec::with_capacity(actions.len());
+                    let mut outcomes = Vec::with_capacity(actions.len());
+                    for action in &actions {
+                        let executed = core.execute(options.by.as_ref(), action, now);
+                        operations.push(executed.operation);
+                        outcomes.push(executed.outcome);
+                    }
+                    (operations, core.last_stamp(), self.reply(core, now, outcomes))
+                })?;
+            if let Some(executed) = executed {
+                break executed;
+            }
 
-        // The whole batch is one step of the core, so no other request sees a part of it here.
-        let (operations, timestamp, mut reply) =
-            self.step_if_admitted(&actions, options, |core, now| {
-                let mut operations = Vec::with_capacity(actions.len());
-                let mut outcomes = Vec::with_capacity(actions.len());
-                for action in &actions {
-                    let executed = core.execute(options.by.as_ref(), action, now);
-                    operations.push(executed.operation);
-                    outcomes.push(executed.outcome);
-                }
-                (operations, core.last_stamp(), self.reply(core, now, outcomes))
-            })?;
+            self.catch_up_for(&actions, options.deadline).await;
+            has_caught_up = true;
+        };
         self.runtime.await_clock_mark(timestamp, options.deadline).await;
 
         // A batch asks no arbiter, so any name that it grants is unreserved (protocol A16).
@@ -328,14 +342,18 @@ impl GossipRegistry {
     }
 
     /// Executes a registration as soon as the name's arbiter allows it, or the time for asking the
-    /// arbiter has run out (protocol A16).
+    /// arbiter has run out (protocol A16). Returns `None` if this node has to catch up first, which
+    /// can also become necessary while it waits for the arbiter.
     async fn register(
         &self,
         action: &Action,
         options: &CommandOptions,
-    ) -> Result<ExecutedCommand, CommandFailure> {
+        has_caught_up: bool,
+    ) -> Result<Option<ExecutedCommand>, CommandFailure> {
         let id = self.runtime.inquiries.next_id();
-        let inquiry = Inquiry::new(id, self.wait_ms(options.deadline), self.runtime.now());
+        let timeout_ms = time_left_ms(options.deadline);
+        let wait_ms = Inquiry::wait_ms(self.runtime.read_core().contacts(), timeout_ms);
+        let inquiry = Inquiry::new(id, wait_ms, self.runtime.now());
         let mut open = OpenInquiry { runtime: &self.runtime, inquiry };
 
         let actions = std::slice::from_ref(action);
@@ -344,7 +362,7 @@ impl GossipRegistry {
         loop {
             // The core either executes the command (`Break`), or says how long to wait for the
             // arbiter before the next attempt (`Continue`).
-            let attempt = self.step_if_admitted(actions, options, |core, now| {
+            let attempt = self.step_if_current(actions, options, has_caught_up, |core, now| {
                 match core.attempt(&mut open.inquiry, by, action, now) {
                     Attempt::Executed { executed, is_reserved } => {
                         ControlFlow::Break(self.build_executed(core, now, *executed, is_reserved))
@@ -360,8 +378,9 @@ impl GossipRegistry {
                 }
             })?;
             let wait = match attempt {
-                ControlFlow::Break(executed) => return Ok(executed),
-                ControlFlow::Continue(wait) => wait,
+                None => return Ok(None),
+                Some(ControlFlow::Break(executed)) => return Ok(Some(executed)),
+                Some(ControlFlow::Continue(wait)) => wait,
             };
 
             // Try again when the arbiter responds, or at the time that the core has asked for.
@@ -373,26 +392,18 @@ impl GossipRegistry {
         }
     }
 
-    /// Catches up with the reachable peers if a command would change nothing, because an earlier
-    /// write may be on the way (protocol A17).
-    async fn catch_up_before_no_ops(&self, actions: &[Action], deadline: Instant) {
-        let peers = {
+    /// Waits a limited time for the earlier writes that are still on their way from the reachable
+    /// peers (protocol A17).
+    async fn catch_up_for(&self, actions: &[Action], deadline: Instant) {
+        let (peers, wait_ms) = {
             let core = self.runtime.read_core();
-            if !core.is_serving() || !actions.iter().any(|action| core.changes_nothing(action)) {
-                return;
-            }
-            core.contacts().peers_in_reach().len()
+            let peers = core.contacts().peers_in_reach().len();
+            (peers, core.catch_up_ms_max(actions, time_left_ms(deadline)))
         };
 
-        let until = Instant::now() + Duration::from_millis(self.wait_ms(deadline));
-        // Availability comes first, so the command is executed even if a peer is silent.
+        // Availability comes first, so the commands are executed even if a peer is silent.
+        let until = Instant::now() + Duration::from_millis(wait_ms);
         let _ = Box::pin(self.catch_up(peers, until)).await;
-    }
-
-    /// Returns how long a command may wait for other nodes before it is executed anyway.
-    fn wait_ms(&self, deadline: Instant) -> u64 {
-        let left = deadline.saturating_duration_since(Instant::now());
-        Inquiry::wait_ms(self.runtime.read_core().contacts(), left.as_millis() as u64)
     }
 
     /// Builds the result of a command. The core must still be locked, so that the revision and the
@@ -408,6 +419,23 @@ impl GossipRegistry {
         let mut reply = self.reply(core, now, outcome);
         reply.provenance.is_reserved = grants_name(&reply.value).then_some(is_reserved);
         ExecutedCommand { operation, timestamp: core.last_stamp(), reply }
+    }
+
+    /// Runs `work` like [`Self::step_if_admitted`], or returns `None` if this node has to catch up
+    /// first (protocol A17). Once is enough, because later writes are concurrent with the request.
+    fn step_if_current<T>(
+        &self,
+        actions: &[Action],
+        options: &CommandOptions,
+        has_caught_up: bool,
+        work: impl FnOnce(&mut Core, Now) -> T,
+    ) -> Result<Option<T>, CommandFailure> {
+        self.step_if_admitted(actions, options, |core, now| {
+            if !has_caught_up && actions.iter().any(|action| core.must_catch_up(action)) {
+                return None;
+            }
+            Some(work(core, now))
+        })
     }
 
     /// Runs `work` as one step of the core, unless the node is still starting, or `actions` would
@@ -626,6 +654,10 @@ fn has_found_nothing(action: &Action, outcome: &Outcome) -> bool {
         Outcome::Rejected(Rejection::LeaseUnknown) => matches!(action, Action::RevokeLease { .. }),
         _ => false,
     }
+}
+
+fn time_left_ms(deadline: Instant) -> u64 {
+    deadline.saturating_duration_since(Instant::now()).as_millis() as u64
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.

@@ -257,6 +257,35 @@ fn a17_a_delete_finds_an_entry_that_is_still_on_its_way() {
 }
 
 #[test]
+fn a17_an_entry_that_is_created_again_outlives_the_delete_that_is_still_on_its_way() {
+    simulated(async |_, test| {
+        let cluster = distant_cluster(env_of(&test)).await;
+        let write = |name: &str, meta| Action::register(text(name), text("o"), text(meta), None);
+
+        // Unless node 2 has the first grant, it asks an arbiter, and the grant arrives meanwhile.
+        for (acks, in_batch) in [(3, false), (3, true), (1, false)] {
+            for name in (0..6).map(|at| format!("job-{acks}-{in_batch}-{at}")) {
+                let registry = &cluster.nodes[&1].gossip.registry;
+                let options =
+                    CommandOptions { acks, reserves: false, ..CommandOptions::new(soon()) };
+                let first = registry.execute(write(&name, "{}"), &options).await.unwrap();
+                cluster.execute(1, unregister(&name, Some(granted(first.value).token)), 1).await;
+
+                let again = write(&name, r#"{"at":2}"#);
+                let outcome = match in_batch {
+                    true => batch(&cluster, 2, vec![again], 1).await.value.remove(0),
+                    false => cluster.execute(2, again, 1).await.value,
+                };
+                assert!(matches!(outcome, Outcome::Granted { .. }), "{name}: {outcome:?}");
+
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                assert!(cluster.all_say(&name, Some("o")).await, "{name}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 2).await;
