@@ -12,7 +12,7 @@ Inside the package, each of these layers imports only the ones below it:
 - `client`: the entry point.
 - `recipes`: elections, groups, semaphores, shards and shared configuration.
 - `leases` and `watches`: holding entries, and following their changes.
-- `batching` and `listing`: several calls in one request, and lists that are read page by page.
+- `batching` and `listing`: several calls in one request, and whole lists.
 - `transactions`: several commands that are applied together.
 - `session`: the client as the layers above see it.
 - `transport` and `aio`: requests with failover, and support for asyncio.
@@ -22,7 +22,7 @@ Inside the package, each of these layers imports only the ones below it:
 
 from .aio import Stop
 from .client import Client
-from .entries import Change, Entry, Event, Guard, History, Meta, PastGrant, Token
+from .entries import Change, Entry, Event, Guard, History, Meta, MetaOmitted, PastGrant, Token
 from .errors import (
     Error,
     GuardFailed,
@@ -76,6 +76,7 @@ __all__ = [
     "Listing",
     "Membership",
     "Meta",
+    "MetaOmitted",
     "NoAnswer",
     "NotApplied",
     "OutcomeUnknown",

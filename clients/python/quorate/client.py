@@ -28,11 +28,11 @@ from .recipes.semaphore import Semaphore
 from .recipes.shards.shards import RunningWorkers, Shards
 from .runtime.steps import Steps, run
 from .session import Session
-from .transactions import Command, transact
+from .transactions import Command, registration, transact
 from .transport.access import Settings, TlsFiles, check_paths, complete_urls, header_source
 from .transport.connection import Origin
 from .transport.endpoints import Endpoints
-from .transport.request import Request, register_command, register_request
+from .transport.request import Request, register_command
 from .transport.response import Health
 from .watches.stream import Filters
 from .watches.view import View
@@ -171,12 +171,13 @@ class Client(Session):
 
         With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
-        In `cp`, all `guards` must hold, or else `GuardFailed` is raised.
+        In `cp`, all `guards` must hold, or else `GuardFailed` is raised. The writes that one of
+        this client's names guards are applied in order, even after `OutcomeUnknown`.
         """
         command = register_command(
             name, owner, meta, takeover=takeover, if_match=if_match, if_absent=if_absent
         )
-        return self.call(register_request(command, guards), Entry.read, timeout)
+        return self.call(registration(self, command, guards), Entry.read, timeout)
 
     async def register_async(
         self,
@@ -196,7 +197,7 @@ class Client(Session):
         )
 
         def alone(left: float) -> Steps[Entry]:
-            request = register_request(command, guards)
+            request = registration(self, command, guards)
             return (yield from self.call_steps(request, Entry.read, left)).get()
 
         if guards is not None:
@@ -308,9 +309,13 @@ class Client(Session):
                 return functools.partial(ending.delete, lease, binding.entry, binding)
         return None
 
-    def names(self, prefix: str = "") -> Pages:
-        """Lists the names that begin with `prefix`, in byte order, with `for` or `async for`."""
-        return Pages(self, f"names?prefix={segment(prefix)}", "names")
+    def names(self, prefix: str = "", *, meta: bool = True) -> Pages:
+        """Lists the names that begin with `prefix`, in byte order, with `for` or `async for`.
+
+        In `cp`, the list shows one revision. The client's timeout applies anew to each 64 KiB of
+        it. With `meta=False`, all metadata is omitted.
+        """
+        return Pages(self, f"names?prefix={segment(prefix)}", "names", meta)
 
     def lease(self, ttl: float = 10.0) -> Lease:
         """Creates a lease that a background thread keeps alive. `ttl` is in seconds.

@@ -7,9 +7,10 @@ membership from its creation to its deletion, and is identified by its fencing t
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import time
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Union
+from typing import TYPE_CHECKING, Any, Union
 
 from .encoding import encode, segment
 
@@ -20,6 +21,10 @@ Token = Union[int, str]
 Meta = Mapping[str, Any]
 
 
+class MetaOmitted(RuntimeError):
+    """The `meta` of an entry was read, although the server has left it out."""
+
+
 @dataclass(frozen=True)
 class Entry:
     """A `name` with its `owner`, or a `group` with one `member`. The unused pair is empty."""
@@ -28,6 +33,7 @@ class Entry:
     owner: str
     group: str
     member: str
+    #: Reading this raises `MetaOmitted` if `meta_omitted` is true.
     meta: Meta = field(hash=False)
     lease: str | None
     token: Token
@@ -35,8 +41,15 @@ class Entry:
     since: str
     #: An opaque version for `if_match`. Unlike the fencing token, it changes with the metadata.
     revision: str = ""
-    #: True if `meta` is empty only because it is above 16 KiB. `whereis` returns it.
+    #: True if the metadata is above 16 KiB, or was not asked for. `whereis` returns it.
     meta_omitted: bool = False
+
+    @property
+    def guard(self) -> Guard:
+        """The guard that lets a write in `cp` succeed only while this grant of a name exists."""
+        if not self.name:
+            raise ValueError("a member cannot guard a write: use the guard of a name")
+        return Guard(self.name, token=self.token)
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Entry:
@@ -48,17 +61,76 @@ class Entry:
         fields["owner"] = body.get("owner", "")
         fields["group"] = body.get("group", "")
         fields["member"] = body.get("member", "")
-        fields["meta"] = body["meta"]
         fields["lease"] = body["lease"]
         fields["token"] = read_token(body["token"])
         fields["since"] = body["registered_at"] if "name" in body else body["joined_at"]
         fields["revision"] = body.get("revision", "")
         fields["meta_omitted"] = "meta_omitted" in body
+        if not entry.meta_omitted:
+            fields["meta"] = body["meta"]
         return entry
+
+    @classmethod
+    def read_rows(cls, rows: Iterable[str]) -> list[Entry]:
+        """Parses entries from the tab-separated rows of a list or of a watch's state."""
+        entries = []
+        for row in rows:
+            flags, key, holder, token, revision, lease, _, millis, meta = row.split("\t")[:9]
+            entry = object.__new__(cls)
+            fields = entry.__dict__
+            if flags[:1] == "n":
+                fields["name"] = key
+                fields["owner"] = holder
+                fields["group"] = fields["member"] = ""
+            elif flags[:1] == "m":
+                fields["name"] = fields["owner"] = ""
+                fields["group"] = key
+                fields["member"] = holder
+            else:
+                raise ValueError(f"a row has the flags {flags!r}")
+            fields["lease"] = lease or None
+            fields["token"] = int(token) if token.isdecimal() else token
+            fields["revision"] = revision or token
+            fields["meta_omitted"] = not meta
+            fields["_meta"] = meta
+            fields["_millis"] = millis
+            entries.append(entry)
+        return entries
+
+    # A type checker would otherwise accept every attribute.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            """Parses `meta` or `since` of a row on its first use, because most are never read."""
+            if name == "since":
+                value = _format_time(int(self._millis))
+            elif name != "meta":
+                raise AttributeError(f"'Entry' object has no attribute {name!r}")
+            elif self.meta_omitted:
+                advice = "read it with client.whereis()" if self.name else "list it with meta=True"
+                raise MetaOmitted(f"the metadata of {self!r} was omitted: {advice}")
+            else:
+                value = {} if self._meta == "{}" else json.loads(self._meta)
+            return self.__dict__.setdefault(name, value)
+
+    def __eq__(self, other: object) -> bool:
+        return self._values() == other._values() if isinstance(other, Entry) else NotImplemented
+
+    def _values(self) -> tuple[object, ...]:
+        key = (self.name, self.owner, self.group, self.member)
+        meta = None if self.meta_omitted else self.meta
+        return (key, self.lease, self.token, self.since, self.revision, meta)
 
     def __repr__(self) -> str:
         key, holder = (self.name, self.owner) if self.name else (self.group, self.member)
         return f"<Entry {key!r}: {holder!r}, token {self.token}>"
+
+
+def _format_time(millis: int) -> str:
+    """Formats a time as the JSON of the HTTP API does, without trailing zeros."""
+    seconds, rest = divmod(millis, 1000)
+    fraction = f".{rest:03}".rstrip(".0")
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + fraction + "Z"
 
 
 @dataclass(frozen=True)
@@ -155,7 +227,7 @@ class Event:
 
     - `state`: `entries` is one page of the current state.
     - `synced`: the state is complete.
-    - `change`: `changes` has the changes of one revision.
+    - `change`: `changes` has the changes of one revision, or of one whole transaction.
     - `progress`: the watch is up to date.
     - `stalled`: changes may arrive late, because the server cannot currently provide them.
     - `resync`: changes were missed.

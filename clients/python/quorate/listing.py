@@ -1,4 +1,4 @@
-"""Lists of entries that say whether they are complete.
+"""Whole lists, each of which is one response, and says whether it is complete.
 
 In `ap`, a server is *unsure* while it may be missing live entries, for example after a restart. Its
 lists are still returned, but are marked, so that nobody mistakes a missing entry for a deleted one.
@@ -6,20 +6,23 @@ lists are still returned, but are marked, so that nobody mistakes a missing entr
 
 from __future__ import annotations
 
+import functools
+import json
 import logging
+import time
 from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Any
 
-from .encoding import segment
 from .entries import Entry
+from .errors import NoAnswer
 from .runtime.background import log
 from .runtime.steps import Steps, run
 from .session import Session
+from .transport.connection import TransportError
 from .transport.request import Request
-from .transport.response import Health
+from .transport.response import UNREADABLE, Health, error_without_response
 
-#: The number of entries that one request asks for.
-PAGE_SIZE = 1000
+#: The bytes of a list that have to arrive within each of the client's timeouts.
+PROGRESS_MIN = 65536
 
 
 class Listing(list[Entry]):
@@ -37,54 +40,99 @@ class Listing(list[Entry]):
 
 
 class Pages(Iterator[Entry], AsyncIterator[Entry]):
-    """An iterator over a list, which requests each page when it is needed.
+    """An iterator over a list, which reads the whole list when its first entry is needed.
 
-    Read `is_sure` after the last entry. It is false if any page came from an unsure server.
+    From then on, `is_sure` is false if the list came from an unsure server.
     """
 
-    def __init__(self, client: Session, path: str, key: str, warns: bool = True) -> None:
-        """`path` has to contain a `?`. `key` is the field of a response that has the entries."""
+    def __init__(self, client: Session, path: str, key: str, meta: bool) -> None:
         self.is_sure = True
+        self._read = functools.partial(read_list, client, path, key, meta)
         self._client = client
-        self._path = path
-        self._key = key
-        self._warns = warns
-        self._page: Iterator[Entry] = iter(())
-        #: The cursor of the next page: empty before the first page, and None after the last.
-        self._after: str | None = ""
+        self._entries: Iterator[Entry] | None = None
 
     def __next__(self) -> Entry:
-        # A page can be empty although more pages follow.
-        while (entry := next(self._page, None)) is None:
-            if self._after is None:
-                raise StopIteration
-            run(self._fetch(self._after))
-        return entry
+        return next(self._entries or self._begin(run(self._read())))
 
     async def __anext__(self) -> Entry:
-        while (entry := next(self._page, None)) is None:
-            if self._after is None:
-                raise StopAsyncIteration
-            await self._client._run_async(self._fetch(self._after))
-        return entry
+        entries = self._entries or self._begin(await self._client._run_async(self._read()))
+        if entry := next(entries, None):
+            return entry
+        raise StopAsyncIteration
 
-    def _fetch(self, after: str) -> Steps[None]:
-        cursor = f"&after={segment(after)}" if after else ""
-        request = Request("GET", f"{self._path}&limit={PAGE_SIZE}{cursor}")
-        reply = yield from self._client.call_steps(request, self._read)
+    def _begin(self, listing: Listing) -> Iterator[Entry]:
+        self.is_sure = listing.is_sure
+        self._entries = iter(listing)
+        return self._entries
 
-        entries, self._after = reply.get()
-        self._page = iter(entries)
-        self.is_sure &= reply.health is Health.SURE
-        if self._warns:
-            self._warn_once()
 
-    def _read(self, body: Any) -> tuple[list[Entry], str | None]:
-        return [Entry.read(entry) for entry in body[self._key]], body["next"]
+def read_list(client: Session, path: str, key: str, meta: bool) -> Steps[Listing]:
+    """Lists names or members, and logs one warning for each series of unsure lists."""
+    query = "" if meta else "&meta=false"
+    try:
+        listing = yield from download(client, path + query, key, "Quorate-Rows")
+    except NoAnswer as error:
+        if error.code == "malformed" and not meta:
+            error.detail += ". If the server does not know `meta`, upgrade the servers."
+        raise
 
-    def _warn_once(self) -> None:
-        """Logs one warning for each series of unsure lists that the client gets."""
-        if self._client._was_last_list_sure and not self.is_sure:
-            reason = "the server is unsure, for example after a restart or in a network partition"
-            log(logging.WARNING, f"A list of {self._key} may be incomplete, because {reason}.")
-        self._client._was_last_list_sure = self.is_sure
+    if client._was_last_list_sure and not listing.is_sure:
+        reason = "the server is unsure, for example after a restart or in a network partition"
+        log(logging.WARNING, f"A list of {key} may be incomplete, because {reason}.")
+    client._was_last_list_sure = listing.is_sure
+    return listing
+
+
+def download(client: Session, path: str, key: str, header: str) -> Steps[Listing]:
+    """Reads a list as one response. `path` has to contain a `?`, `key` is the field that has the
+    entries in JSON, and `header` asks for the whole list.
+
+    Only the wait for the beginning of the response is hedged, so a long list is sent once. Each
+    `PROGRESS_MIN` bytes restart the client's timeout. A list that breaks off is read again from the
+    start, but at most once for each server, because progress could otherwise prolong it forever.
+    """
+    # Only a server that cannot send whole lists obeys the limit.
+    request = Request("GET", f"{path}&limit=1000", headers={header: "true"}, is_list=True)
+    deadline = time.monotonic() + client.timeout
+    retries = 0
+    while True:
+        left = deadline - time.monotonic()
+        reply = yield from client.call_steps(request, lambda begun: begun, left)
+        server, body = reply.get()
+
+        data = bytearray()
+        counted = 0
+        try:
+            # A server that falls silent leaves time for another one.
+            while part := (yield from body.read_part(client.endpoints.attempt_deadline(deadline))):
+                data += part
+                if len(data) >= counted + PROGRESS_MIN:
+                    counted = len(data)
+                    deadline = time.monotonic() + client.timeout
+            return Listing(_parse(data.decode(), key, server.name), reply.health is Health.SURE)
+        except TransportError as error:
+            broken = error
+        except UNREADABLE as error:
+            broken = TransportError("unreadable", repr(error), is_sent=True)
+        finally:
+            body.close()
+
+        server.close_idle()
+        client.endpoints.mark_failed(server)
+        retries += 1
+        if retries > len(client.endpoints) or time.monotonic() >= deadline:
+            raise error_without_response(request, broken, server.name)
+
+
+def _parse(text: str, key: str, server: str) -> list[Entry]:
+    if text.startswith("{"):
+        page = json.loads(text)
+        if page["next"] is not None:
+            title = "The server is too old to send a long list in one piece."
+            raise NoAnswer("outdated", title, "Upgrade the servers to 0.8.0 or later.", server)
+        return [Entry.read(entry) for entry in page[key]]
+
+    if text != "\n" and not text.endswith("\n\n"):
+        raise TransportError("connection_lost", "the list was cut off", is_sent=True)
+    # `splitlines` would also split at the Unicode separators that a field may contain.
+    return Entry.read_rows(text.split("\n")[:-2])

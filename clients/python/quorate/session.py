@@ -30,7 +30,7 @@ class Session(Transport):
         super().__init__(endpoints, mode, timeout)
         #: True once `Client.close` has stopped the workers. It never becomes false again.
         self._is_closed = False
-        #: False if the last page of a list came from an unsure server, and a warning was logged.
+        #: False if the last list came from an unsure server, and a warning was logged.
         self._was_last_list_sure = True
         self._instances: PerProcess[dict[type, Any]] = PerProcess(dict)
 

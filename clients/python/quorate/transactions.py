@@ -9,7 +9,8 @@ from typing import Any, Union
 from .entries import Entry, Guard, Meta, Token, copy_meta
 from .runtime.steps import Steps
 from .session import Session
-from .transport.request import Request, guard_bodies, register_command
+from .transport.fence import Fences
+from .transport.request import Request, guard_bodies, register_command, register_request
 
 
 @dataclass(frozen=True)
@@ -57,11 +58,24 @@ class Leave:
 Command = Union[Register, Unregister, Join, Leave]
 
 
+def registration(
+    client: Session, command: Mapping[str, Any], guards: Iterable[Guard] | None
+) -> Request:
+    """Returns the request of `Client.register`."""
+    if guards is None:
+        return register_request(command)
+    guards = list(guards)
+    return register_request(command, guards)._replace(fence=client._shared(Fences).find(guards))
+
+
 def transact(
     client: Session, commands: Iterable[Command], guards: Iterable[Guard], timeout: float | None
 ) -> Steps[list[Entry | bool]]:
     """The steps of `Client.transact`."""
+    guards = list(guards)
     bodies = [_command_body(command) for command in commands]
+    leases = [each["lease"] for body in bodies for each in body.values() if each.get("lease")]
+    fence = client._shared(Fences).find(guards, leases)
 
     def read(body: Mapping[str, Any]) -> list[Entry | bool]:
         if len(body["results"]) != len(bodies):
@@ -69,7 +83,8 @@ def transact(
         return [read_success(result) for result in body["results"]]
 
     # The field `guards` makes a batch a transaction, even if the list is empty.
-    request = Request("POST", "batch", {"commands": bodies, "guards": guard_bodies(guards)})
+    body = {"commands": bodies, "guards": guard_bodies(guards)}
+    request = Request("POST", "batch", body, fence=fence)
     return (yield from client.call_steps(request, read, timeout)).get()
 
 

@@ -54,11 +54,9 @@ class FailoverTest(unittest.TestCase):
             self.assertEqual(failover, 0)
             self.assertTrue(longest / 2 <= backoff <= longest, (path, backoff))
 
-    def test_a_list_continues_after_an_empty_page_and_is_unsure_if_any_page_is(self):
-        empty = responds(200, '{"members":[],"next":"a"}', "quorate-sure: false\r\n")
-        last = responds(200, json.dumps({"members": [ENTRY], "next": None}))
-        pages = iter([empty, last])
-        client = self.client(lambda connection: next(pages)(connection), timeout=30)
+    def test_a_list_of_an_unsure_server_says_so(self):
+        body = json.dumps({"members": [ENTRY], "next": None})
+        client = self.client(responds(200, body, "quorate-sure: false\r\n"), timeout=30)
         members = client.group("g").members()
         self.assertEqual((len(members), members.is_sure), (1, False))
         self.assertIn("may be incomplete", repr(members))

@@ -103,6 +103,52 @@ class GuardsTest(ClusterTest):
             self.assertEqual(relay.requests, [relay.held])
             self.assertEqual(relay.deliver(), "guard_failed")
 
+    def test_a_holders_late_write_does_not_replace_its_later_one(self):
+        relay = self.closing(Relay(self.urls[0]))
+        client = self.closing(self.client(urls=[relay.url]))
+        lock = self.closing(client.lease(LONG)).register(f"{self.name}/lock", "a")
+
+        for guard in [Guard(lock.name, str(lock.token)), Guard(lock.name, revision=lock.revision)]:
+            guards = [Guard(f"{self.name}/free", absent=True), guard]
+            # A deletion with a fencing token that is gone succeeds at any time.
+            for method, write in self.writes(client, guards)[:4]:
+                relay.hold_next(method)
+                self.assertRaises(quorate.OutcomeUnknown, write)
+                later = client.register(self.data, "a", meta={"step": 2}, guards=guards)
+                self.assertEqual(relay.deliver(), "epoch_stale")
+                self.assertEqual(client.whereis(self.data), later)
+
+    def test_a_guarded_write_adopts_a_higher_epoch_and_keeps_that_of_another_lease(self):
+        fence = self.leader._state.fences[self.leader.id]
+        fence.epoch = 5
+        self.cp.register(self.data, "a", guards=self.guards)
+        fence.epoch = 0
+        self.cp.register(self.data, "a", guards=self.guards)
+        self.assertEqual(fence.epoch, 5)
+
+        for client in [self.cp, self.closing(self.client())]:
+            lease = self.closing(client.lease(LONG)).id
+            [entry] = self.cp.transact([Join(self.data, lease, lease=lease)], guards=self.guards)
+            self.assertEqual(entry.lease, lease)
+
+    def test_a_lock_and_a_shard_have_guards(self):
+        with self.cp.semaphore(f"{self.name}/lock", 1).permit() as permit:
+            guards = [permit.guard]
+            self.cp.register(self.data, "a", guards=guards)
+
+        def work(shard):
+            try:
+                self.cp.register(self.data, "a", guards=[shard.guard])
+                guards.append(shard.guard)
+            finally:
+                pool.stop()
+
+        pool = self.cp.shards(f"{self.name}/pool", 1, ready_after=0)
+        pool.run(work)
+        self.assertEqual(len(guards), 2)
+        for guard in guards:
+            self.assertRaises(quorate.GuardFailed, self.cp.register, self.data, "a", guards=[guard])
+
     def test_a_transaction_that_was_not_applied_fails_over(self):
         for status, code, retryable in [(503, "no_leader", True), (403, "forbidden", False)]:
             relay = self.closing(Relay(self.urls[0]))

@@ -30,9 +30,10 @@ from urllib.parse import unquote
 from ..encoding import segment
 from ..entries import Entry, Token, entry_path, is_older
 from ..errors import Error, Refused
-from ..listing import Pages
+from ..listing import download
 from ..runtime import background
 from ..runtime.background import log
+from ..runtime.steps import run
 from ..transport.request import Request
 from . import ending
 from .bindings import Binding, Digests, digest
@@ -203,7 +204,8 @@ def check_entries(lease: LeaseState, lease_id: str) -> list[Binding]:
     """Compares the grants of an `ap` lease with its bindings. Deletes the stray grants, and marks
     and returns the bindings whose entry does not show their last write."""
     try:
-        listed = list(Pages(lease.client, f"leases/{segment(lease_id)}?", "entries", warns=False))
+        steps = download(lease.client, f"leases/{segment(lease_id)}?", "entries", "Quorate-Whole")
+        listed = run(steps)
         outdated = _find_overridden(lease, lease_id, listed)
     except Error as error:
         log(logging.INFO, f"The metadata of {lease.subject()} could not be checked: {error}")

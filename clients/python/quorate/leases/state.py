@@ -31,7 +31,7 @@ from ..runtime.background import log
 from ..runtime.clock import now
 from ..runtime.scheduling import Job
 from ..session import Session
-from ..transport.fence import Fence
+from ..transport.fence import Fence, Fences
 from . import losses
 from .bindings import Binding, Bindings
 from .requests import Created
@@ -249,7 +249,8 @@ class LeaseState:
 
     def add_fence(self, created: Created) -> None:
         """Starts the epochs of a lease that is about to become the current one."""
-        self.fences[created.id] = Fence(created.id, self.client.mode, created.incarnation)
+        fence = Fence(created.id, self.client.mode, created.incarnation)
+        self.fences[created.id] = self.client._shared(Fences).by_lease[created.id] = fence
         if len(self.fences) > FORMER_MAX + 1:
             del self.fences[next(iter(self.fences))]
 

@@ -16,6 +16,7 @@ from typing import Any, Callable
 from ..entries import Entry
 from ..errors import Refused
 from ..runtime.background import log
+from ..transport.fence import Fences, HeldName
 from ..transport.request import WAIT_HEADER, Request
 from ..transport.response import LEASE_GONE
 from . import ending, losses
@@ -144,6 +145,9 @@ def _record(lease: LeaseState, lease_id: str, written: Binding) -> None:
         binding.body = written.body
         binding.is_required |= written.is_required
         binding.tokens[written.entry.token] = lease_id
+        if written.entry.name and lease.client.mode == "cp":
+            binding.held = HeldName(written.entry, lease.fences[lease_id])
+            lease.client._shared(Fences).by_name[written.entry.name] = binding.held
 
         if lease_id == lease.id:
             lease.bindings.set_grant(binding, written.entry)

@@ -97,7 +97,7 @@ class Config:
 
     def watch(self) -> ConfigWatch:
         """Returns a local copy of the value that stays current."""
-        return ConfigWatch(View(self._client, [("name", self.name)]))
+        return ConfigWatch(View(self._client, [("name", self.name)]), self._client.timeout)
 
     def _read(self, deadline: float) -> Steps[Entry | None]:
         entry = yield from self._client.get_steps(name_path(self.name), deadline - time.monotonic())
@@ -144,13 +144,25 @@ class Config:
 class ConfigWatch:
     """A local copy of a value. `for` and `async for` yield the value now and after changes."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, timeout: float) -> None:
         self._view = view
+        self._timeout = timeout
 
     @property
     def value(self) -> Meta | None:
-        """The newest value, or None if there is no value. Only the first read waits."""
-        return _value(self._view.entries)
+        """The newest value, or None if there is no value. Only the first read waits, and one that
+        finds a large value being replaced. That raises `MetaOmitted` after the client's timeout."""
+        entries = self._view.entries
+        deadline = time.monotonic() + self._timeout
+        while not _has_value(entries) and (left := deadline - time.monotonic()) > 0:
+            later = self._view._local_copy().wait_for_change(entries, left)
+            entries = self._view.entries if later is None else later
+        return _value(entries)
+
+    @property
+    def is_current(self) -> bool:
+        """False while the value may be outdated; see `View.is_current`."""
+        return self._view.is_current
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits for the first value, and in later calls for a change since the previous call.
@@ -162,13 +174,15 @@ class ConfigWatch:
         self._view.close()
 
     def __iter__(self) -> Iterator[Meta | None]:
-        return map(_value, self._view)
+        return map(_value, filter(_has_value, self._view))
 
     def __aiter__(self) -> AsyncIterator[Meta | None]:
         lists = self._view.__aiter__()
 
         async def read() -> Meta | None:
-            return _value(await lists.__anext__())
+            while not _has_value(entries := await lists.__anext__()):
+                pass
+            return _value(entries)
 
         return aio.Reader(read)
 
@@ -183,6 +197,11 @@ class ConfigWatch:
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+def _has_value(entries: list[Entry]) -> bool:
+    """Returns false for a large value that was replaced before the view could fetch it."""
+    return not entries or not entries[0].meta_omitted
 
 
 def _value(entries: list[Entry]) -> Meta | None:

@@ -63,7 +63,7 @@ class Leader(Lease):
     @property
     def guard(self) -> Guard:
         """The guard that lets a write in `cp` succeed only while this leader has the name."""
-        return Guard(self.entry.name, token=self.token)
+        return self.entry.guard
 
 
 class _Candidacy:

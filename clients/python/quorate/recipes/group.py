@@ -25,10 +25,11 @@ from ..leases import ending, losses, repair
 from ..leases.lease import Lease
 from ..leases.renewer import Renewer
 from ..leases.state import RETRY_MAX, LeaseState
-from ..listing import Listing, Pages
+from ..listing import Listing, read_list
 from ..runtime.background import log
 from ..runtime.interruptions import ExitGuard, guarded
 from ..runtime.scheduling import CircuitBreaker, Pool, call_later
+from ..runtime.steps import Steps, run
 from ..session import POOL_SIZE, Session
 from ..watches.view import View
 
@@ -59,20 +60,17 @@ class Group:
         """
         return Membership(self._client, self.name, member, meta, ttl)
 
-    def members(self) -> Listing:
-        """Returns all members, in byte order. In `ap`, some may be missing unless `is_sure`."""
-        pages = self._pages()
-        members = list(pages)
-        return Listing(members, pages.is_sure)
+    def members(self, *, meta: bool = True) -> Listing:
+        """Returns all members in byte order, as `Client.names` does for names. In `ap`, some may be
+        missing unless `is_sure`."""
+        return run(self._list(meta))
 
-    async def members_async(self) -> Listing:
+    async def members_async(self, *, meta: bool = True) -> Listing:
         """Like `members`, for asyncio."""
-        pages = self._pages()
-        members = [member async for member in pages]
-        return Listing(members, pages.is_sure)
+        return await self._client._run_async(self._list(meta))
 
-    def _pages(self) -> Pages:
-        return Pages(self._client, f"groups/{segment(self.name)}/members?", "members")
+    def _list(self, meta: bool) -> Steps[Listing]:
+        return read_list(self._client, f"groups/{segment(self.name)}/members?", "members", meta)
 
     def watch(self) -> View:
         """Returns a view that yields the current members, and the newest list after changes."""

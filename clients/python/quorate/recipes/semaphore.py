@@ -26,7 +26,7 @@ from collections import Counter
 from typing import Callable, NamedTuple
 
 from ..aio import Block, Signal, Stop
-from ..entries import Entry, check_recipe_name, name_path
+from ..entries import Entry, Guard, check_recipe_name, name_path
 from ..errors import Error, Incompatible, LeaseLost
 from ..leases import losses, writes
 from ..leases.block import LeaseBlock, acquire_or_release
@@ -59,6 +59,15 @@ class Permit(Lease):
 
     #: The fencing token. With a limit above 1, several holders' tokens are valid at the same time.
     token: int
+
+    @property
+    def guard(self) -> Guard:
+        """The guard that lets a write succeed only while this permit is held. It needs a limit of
+        1, because only such a permit holds a name."""
+        for binding in self._state.bindings.all():
+            if binding.entry.name:
+                return binding.entry.guard
+        raise self.lost or ValueError("only a permit with a limit of 1 can guard a write")
 
 
 class Semaphore:
@@ -148,7 +157,7 @@ class _Place:
 
         # Only the view of a greater limit shows the name. A holder with a limit of 1 marks it.
         lock = self._lock
-        if lock and lock.meta.get("limit") != 1:
+        if lock and (lock.meta_omitted or lock.meta.get("limit") != 1):
             return lock
 
         if self._ahead >= self._limit:

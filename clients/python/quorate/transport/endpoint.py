@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ..encoding import encode
 from ..runtime.steps import Steps
 from .connection import Address, Origin, TransportError, connect, is_reusable, send, transport_error
-from .http import EventStream, ResponseReader, encode_request
+from .http import Download, EventStream, ResponseReader, encode_request
 from .request import Request
 from .response import Health, Response
 
@@ -112,6 +112,8 @@ class Endpoint:
             # A stream keeps its connection, which never returns to the pool.
             if is_stream and status == 200:
                 return Response(status, headers, b"", EventStream(reader))
+            if request.is_list and status == 200:
+                return Response(status, headers, b"", download=Download(reader, self._release))
             response = Response(status, headers, (yield from reader.read_body()))
         except BaseException as error:
             # Leftover bytes would corrupt the next response.
@@ -120,11 +122,15 @@ class Endpoint:
                 raise transport_error(error, is_sent=True) from None
             raise
 
-        if reader.is_reusable():
-            self._idle.append(_Idle(sock, time.monotonic()))
-        else:
-            sock.close()
+        self._release(reader)
         return response
+
+    def _release(self, reader: ResponseReader) -> None:
+        """Takes a connection back, once its response has been read."""
+        if reader.is_reusable():
+            self._idle.append(_Idle(reader.sock, time.monotonic()))
+        else:
+            reader.sock.close()
 
     def _take_idle(self) -> socket.socket | None:
         """Returns an idle connection that the server has not closed."""

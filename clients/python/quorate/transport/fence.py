@@ -5,7 +5,8 @@ or a slow network may still deliver it at any later time.
 
 - In `cp`, each write under a lease carries the lease's *epoch*, and the registry rejects an epoch
   that is lower than one it has seen. Raising the epoch therefore fences all earlier attempts, as
-  soon as the registry has responded to one later write.
+  soon as the registry has responded to one later write. So does each write that one of the
+  lease's names guards, because the guard alone fences only other holders.
 - `ap` enforces no epochs. The holder remembers the paths of its abandoned attempts instead, and
   repairs whatever they change later (see `leases.repair`).
 """
@@ -13,6 +14,11 @@ or a slow network may still deliver it at any later time.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from ..entries import Entry, Guard
 
 #: Maximum number of paths that a fence remembers. Beyond that, it forgets the oldest.
 ABANDONED_MAX = 1000
@@ -50,3 +56,36 @@ class Fence:
                 self.abandoned[path] = None
                 if len(self.abandoned) > ABANDONED_MAX:
                     del self.abandoned[next(iter(self.abandoned))]
+
+
+@dataclass
+class HeldName:
+    """The last write of a name under one of this client's leases."""
+
+    entry: Entry
+    fence: Fence
+
+
+class Fences:
+    """Finds the fence of a guarded write. It is thread-safe.
+
+    The leases own the values. So a name stays here after its holder's deadline has passed, when
+    its guard may still hold at the servers.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: WeakValueDictionary[str, HeldName] = WeakValueDictionary()
+        self.by_lease: WeakValueDictionary[str, Fence] = WeakValueDictionary()
+
+    def find(self, guards: Iterable[Guard], leases: Iterable[str] = ()) -> Fence | None:
+        """Returns the fence of the lease that the commands use, or else that of the first guard
+        which names one of this client's grants. A write can carry only one lease's epoch."""
+        if used := set(leases):
+            return self.by_lease.get(used.pop()) if len(used) == 1 else None
+
+        for guard in guards:
+            if held := self.by_name.get(guard.name):
+                entry = held.entry
+                if str(guard.token) == str(entry.token) or str(guard.revision) == entry.revision:
+                    return held.fence
+        return None

@@ -11,7 +11,7 @@ import re
 import socket
 import time
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from ..runtime.steps import Steps, run
 from .connection import TransportError, receive, transport_error
@@ -143,6 +143,34 @@ def _not_http() -> TransportError:
     return TransportError("unreadable", detail, is_sent=True)
 
 
+class Download:
+    """A response body that is still to be read. Dropping it closes its connection."""
+
+    def __init__(self, reader: ResponseReader, release: Callable[[ResponseReader], None]) -> None:
+        self._reader = reader
+        #: Takes the connection back, and is None once it has.
+        self._release: Callable[[ResponseReader], None] | None = release
+
+    def read_part(self, deadline: float) -> Steps[bytes]:
+        """Returns the next bytes, or none at the end. Raises `TransportError`."""
+        self._reader.deadline = deadline
+        try:
+            part = yield from self._reader.read_part()
+        except OSError as error:
+            raise transport_error(error, is_sent=True) from None
+
+        if not part and self._release:
+            release, self._release = self._release, None
+            release(self._reader)
+        return part
+
+    def close(self) -> None:
+        if self._release:
+            self._reader.sock.close()
+
+    __del__ = close
+
+
 class ServerEvent(NamedTuple):
     """One server-sent event. A heartbeat has an empty `kind`."""
 
@@ -162,12 +190,15 @@ class EventStream:
     def read(self, deadline: float) -> ServerEvent:
         """Reads the next event, which consists of `field: value` lines and an empty line."""
         fields: dict[str, str] = {}
+        data = []
         self._reader.deadline = deadline
         try:
             while True:
                 # A comment has a value but no field, and is skipped.
                 field, _, value = self._read_line().partition(":")
-                if field:
+                if field == "data":
+                    data.append(value.removeprefix(" "))
+                elif field:
                     fields[field] = value.removeprefix(" ")
                 elif not value:
                     break
@@ -179,9 +210,9 @@ class EventStream:
             raise
 
         # The server's heartbeat is only a comment.
-        if "data" not in fields:
+        if not data:
             return ServerEvent("", None, "")
-        return ServerEvent(fields.get("event", ""), fields.get("id"), fields["data"])
+        return ServerEvent(fields.get("event", ""), fields.get("id"), "\n".join(data))
 
     def _read_line(self) -> str:
         if self._reader.sock.fileno() < 0:

@@ -22,10 +22,12 @@ class Request(NamedTuple):
     path: str
     body: Mapping[str, Any] | None = None
     headers: Mapping[str, str] = {}
-    #: The fence of the lease that the write is under, if this client keeps that lease alive.
+    #: The fence of this client's lease that the write is under, or whose name guards the write.
     fence: Fence | None = None
     #: Returns false once a later write has replaced this one, so that no attempt may follow.
     is_wanted: Callable[[], bool] | None = None
+    #: True if an attempt succeeds once its response begins, and the caller reads the body.
+    is_list: bool = False
 
     @property
     def resource(self) -> str:

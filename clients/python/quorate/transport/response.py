@@ -20,7 +20,7 @@ from typing import Generic, NamedTuple, TypeVar
 from ..entries import Entry
 from ..errors import Error, GuardFailed, NoAnswer, NotApplied, OutcomeUnknown, Refused
 from .connection import TransportError
-from .http import EventStream
+from .http import Download, EventStream
 from .request import Request
 
 #: The titles of the client's own error codes. Later codes are more informative.
@@ -64,12 +64,13 @@ class Health(enum.IntEnum):
 
 
 class Response(NamedTuple):
-    """An HTTP response, with either its complete body or a stream of events."""
+    """An HTTP response, with its complete body, a stream of events, or a list's unread body."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     events: EventStream | None = None
+    download: Download | None = None
 
     @property
     def incarnation(self) -> int | None:

@@ -58,7 +58,8 @@ class Transport:
 
     def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
         """Sends a request to each server in turn until one returns a definite result. `read` parses
-        the JSON body. `timeout` can shorten the client's timeout, but not extend it.
+        the JSON body, or gets the `Endpoint` and the `Download` of a list. `timeout` can shorten
+        the client's timeout, but not extend it.
         """
         return self.call_timed(request, read, timeout).get()
 
@@ -280,7 +281,8 @@ class Transport:
 
         server.health = response.health
         try:
-            value = read(json.loads(response.body))
+            download = response.download
+            value = read((server, download) if download else json.loads(response.body))
             return Reply(value, sent, response.health, response.incarnation)
         except UNREADABLE as cause:
             detail = f"status {response.status}: {cause!r}"

@@ -1,9 +1,10 @@
 """A copy of some entries, which a thread keeps up to date from the events of a watch.
 
-The copy avoids two false pictures of the registry:
+The copy avoids three false pictures of the registry:
 
 - The state arrives in pages. They are collected and applied together, so that readers never see a
-  partial state.
+  partial state. Each event, and so each transaction, is applied under one hold of the lock.
+- A stream omits large values. They are looked up before their event is applied.
 - An unsure server may be missing live entries, because their holders have failed over or have not
   yet restored them after a restart. So unless an entry was explicitly deleted, it stays listed
   until a sure server confirms that it is gone (protocol H4). A `cp` server is always sure.
@@ -12,6 +13,8 @@ The copy avoids two false pictures of the registry:
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import logging
 import math
 import os
 import threading
@@ -19,14 +22,19 @@ import time
 from typing import Callable, NamedTuple, Protocol
 
 from .. import aio
-from ..entries import Change, Entry, Event
+from ..entries import Change, Entry, Event, entry_path
+from ..errors import Error
 from ..listing import Listing
-from ..runtime import background
+from ..runtime import background, clock
+from ..session import Session
+from ..transport.backoff import backoff
 from .watch import Watch
 
 #: The longest single wait, in seconds. A signal that another thread receives is handled only
 #: between waits.
 WAIT_MAX = 0.25
+#: The kinds of changes that add or replace an entry.
+STORED = ("registered", "updated", "joined")
 
 
 class _Key(NamedTuple):
@@ -55,13 +63,14 @@ class Observer(Protocol):
 class LocalCopy:
     """The state that a view shares with its thread. The first wait starts that thread."""
 
-    def __init__(self, watch: Watch) -> None:
+    def __init__(self, client: Session, watch: Watch) -> None:
         self.is_closed = False
         #: The error that has ended the watch. Every later wait raises it.
         self.error: Exception | None = None
         #: Called after each change, an error or `close`. They must not block.
         self.listeners: set[Callable[[], None]] = set()
 
+        self._client = client
         self._watch = watch
         self._process = os.getpid()
         self._lock = threading.RLock()
@@ -78,6 +87,8 @@ class LocalCopy:
         self._pages: list[Entry] | None = []
         #: True once the first state is complete.
         self._has_state = False
+        #: True while a failed lookup holds an event back.
+        self._is_blocked = False
 
         self._is_server_sure = True
         #: Follows `_is_server_sure` only once the state of that server has arrived.
@@ -90,6 +101,12 @@ class LocalCopy:
         if self.error:
             # The traceback would otherwise grow each time that the error is raised.
             raise self.error.with_traceback(None)
+
+    def is_current(self) -> bool:
+        with self._lock:
+            if self.is_closed or self.error or self._is_blocked or self._pages is not None:
+                return False
+            return self._are_entries_sure and clock.now() < self._watch._current_until()
 
     def observe(self, observer: Observer) -> None:
         """Passes the current entries to an observer, and then every change until `ignore`."""
@@ -153,8 +170,10 @@ class LocalCopy:
 
     def _follow(self) -> None:
         try:
-            for event in self._watch:
+            for received in self._watch:
+                event = self._with_values(received)
                 with self._lock:
+                    self._is_blocked = False
                     self._apply(event)
                     self._sorted = None
                     for observer in self._observers:
@@ -164,6 +183,36 @@ class LocalCopy:
         except Exception as error:
             self.error = error
             self._notify()
+
+    def _with_values(self, event: Event) -> Event:
+        """Returns the event with the values that the stream has omitted."""
+        changes = list(event.changes)
+        for index, change in enumerate(changes):
+            if change.kind in STORED and change.entry and change.entry.meta_omitted:
+                changes[index] = dataclasses.replace(change, entry=self._fetch(change.entry))
+        entries = [self._fetch(entry) if entry.meta_omitted else entry for entry in event.entries]
+        return Event(event.kind, tuple(entries), tuple(changes))
+
+    def _fetch(self, omitted: Entry) -> Entry:
+        """Returns an entry with its value. If the entry has changed since, its value stays omitted
+        until the event of that change, because a newer one would not fit the other entries."""
+        found = self._entries.get(_Key.of(omitted))
+        if found and found.revision == omitted.revision and not found.meta_omitted:
+            return found
+
+        failures = 0
+        while not self.is_closed:
+            try:
+                found = self._client.get(entry_path(omitted))
+                return found if found and found.revision == omitted.revision else omitted
+            except Error as error:
+                if not failures:
+                    problem = f"is waiting for the metadata of {omitted!r}: {error}"
+                    background.log(logging.WARNING, f"{self._watch!r} {problem}")
+            self._is_blocked = True
+            failures += 1
+            time.sleep(backoff(failures))
+        return omitted
 
     def _notify(self) -> None:
         with self._lock:
@@ -205,7 +254,7 @@ class LocalCopy:
             return
 
         key = _Key.of(change.entry)
-        if change.kind in ("registered", "updated", "joined"):
+        if change.kind in STORED:
             self._replace(key, change.entry)
             self._missing.discard(key)
         elif change.data.get("reason") == "lease_expired":

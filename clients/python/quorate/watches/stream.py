@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import time
 from collections import deque
@@ -21,6 +22,7 @@ from ..aio import Stop
 from ..entries import Change, Entry, Event
 from ..errors import Error
 from ..runtime.background import log
+from ..runtime.clock import now as clock_now
 from ..runtime.steps import run
 from ..session import Session
 from ..transport.connection import TransportError
@@ -33,9 +35,10 @@ from ..transport.response import (
     error_from_response,
     error_without_response,
 )
+from .lag import LagMeter
 from .reconnect import Reconnector
 
-#: The kinds of events that `Event` describes. Any other kind, such as a heartbeat, is skipped.
+#: The kinds of events that `Event` describes. The reader gets no other kind.
 KINDS = ("state", "synced", "change", "progress", "stalled", "resync", "sure", "unsure")
 #: The query parameters that select the entries of a watch, such as `("group", "web")`.
 Filters = list[tuple[str, str]]
@@ -67,6 +70,9 @@ class Stream:
         self._is_server_unsure = False
         #: The seconds that readers have waited in vain since a server last sent something.
         self._silence = 0.0
+        self._lag = LagMeter()
+        #: False if the server has last reported that it reaches no quorum.
+        self._has_quorum = True
 
         #: The events that no reader has taken yet.
         self._events: deque[_Queued] = deque()
@@ -82,6 +88,11 @@ class Stream:
     def __repr__(self) -> str:
         filters = urlencode(self._filters) or "everything"
         return f"<Watch {filters}, position {self.taken_position}>"
+
+    def current_until(self) -> float:
+        """Returns the time of `clock.now` until which the received events count as up to date."""
+        is_flowing = self._connection and self._has_quorum and not self._is_stalled
+        return self._lag.current_until if is_flowing and not self._needs_state else -math.inf
 
     def take(self) -> Event | None:
         """Returns the next queued event, if there is one."""
@@ -169,6 +180,7 @@ class Stream:
         path = self._client.path(request.path, deadline - time.monotonic())
         response = run(server.send(request, path, deadline, deadline, is_stream=True))
 
+        self._lag = LagMeter()
         self._connection = response.events
         self._is_server_unsure = False
         if self._connection:
@@ -179,7 +191,7 @@ class Stream:
     def _request(self) -> Request:
         """Returns the request that reads the state, or resumes from the last position."""
         query = list(self._filters)
-        headers = {}
+        headers = {"Quorate-Rows": "true", "Quorate-Heartbeats": "true"}
         if self._needs_state:
             query.append(("initial", "true"))
         elif self._received_position:
@@ -230,11 +242,17 @@ class Stream:
             # The reader fell too far behind. Another server may still have the missed changes.
             self._abandon_connection()
             self._fail_over("this reader was too slow")
-        if received.kind not in KINDS:
+        if received.kind not in (*KINDS, "rows", "heartbeat"):
             return
 
         try:
+            if received.kind == "rows":
+                self._queue(Event("state", tuple(Entry.read_rows(received.data.split("\n")))))
+                return
             body = json.loads(received.data)
+            if received.kind == "heartbeat":
+                self._lag.record(body["elapsed_ms"] / 1000, body["lag_ms"] / 1000, clock_now())
+                return
             entries = tuple(map(Entry.read, body.get("entries", ())))
             changes = tuple(map(Change.read, body.get("changes", ())))
         except UNREADABLE as error:
@@ -277,6 +295,7 @@ class Stream:
     def _handle_data(self, event: Event, has_quorum: bool) -> None:
         """Handles `state`, `synced`, `change` and `progress`."""
         self._queue(event)
+        self._has_quorum = has_quorum
         if event.kind == "synced":
             self._needs_state = False
 

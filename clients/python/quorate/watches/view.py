@@ -6,6 +6,7 @@ dropped can be garbage collected, which closes the copy and ends the thread.
 
 from __future__ import annotations
 
+import math
 import os
 import weakref
 from collections.abc import AsyncIterator, Iterator
@@ -27,10 +28,14 @@ class View:
     changes as they arrive, so a slow reader skips to the newest list. The thread starts with the
     first read, and ends when the view is closed or garbage collected.
 
+    In `cp`, each list shows one revision, and so no part of a transaction. Once a server has
+    accepted it, the view keeps trying until it is closed, even if its access token is rejected.
+    Meanwhile it keeps its entries, and `is_current` is false.
+
     Each loop starts with the current list, and is independent of all other loops.
     """
 
-    def __init__(self, client: Session, wanted: Filters, grace: float = 0.0) -> None:
+    def __init__(self, client: Session, wanted: Filters, grace: float = math.inf) -> None:
         client._check_open()
         self._client = client
         self._grace = grace
@@ -56,6 +61,17 @@ class View:
         if entries is None:
             raise TimeoutError(f"{self!r} has no data yet: check that the servers are reachable")
         return entries.copy()
+
+    @property
+    def is_current(self) -> bool:
+        """True while the view is connected to a server that reaches a quorum (`cp`) or is sure
+        (`ap`), and is less than 4 s behind it. If this is the first read, it waits for the state,
+        for up to the client's timeout."""
+        is_first_read = os.getpid() not in self._copies
+        copy = self._local_copy()
+        if is_first_read:
+            copy.wait_for_change(None, self._client.timeout)
+        return copy.is_current()
 
     def next(self, timeout: float | None = None) -> Listing | None:
         """Waits until the list differs from the one that this method returned last. Returns None
@@ -115,7 +131,7 @@ class View:
 
         # If two threads get here, both use the copy that was stored first.
         watch = Watch(self._client, self._wanted, initial=True, position=None, grace=self._grace)
-        copy = LocalCopy(watch)
+        copy = LocalCopy(self._client, watch)
         self._copies.setdefault(process, copy)
 
         # A daemon thread may still be reading at exit, and must not see its view end.

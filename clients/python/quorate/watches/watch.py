@@ -34,6 +34,8 @@ class Watch:
     An `ap` watch starts with `sure` or `unsure`, and reports when that changes. It fails over from
     an unsure server if another server is sure.
 
+    A transaction is one `change` event. Metadata above 16 KiB is omitted; see `Entry.meta_omitted`.
+
     The watch does not connect until you read the first event. Each event is delivered once, so a
     second loop continues where the first one was left or cancelled.
     """
@@ -70,6 +72,9 @@ class Watch:
             event = self._stream.take()
             if event or self._stream.is_closed or time.monotonic() >= deadline:
                 return event
+
+    def _current_until(self) -> float:
+        return self._stream.current_until()
 
     def _resync(self) -> None:
         """Delivers `resync` after the events that have already arrived. With `initial`, the current

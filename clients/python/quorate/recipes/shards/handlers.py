@@ -22,6 +22,7 @@ from collections.abc import Awaitable
 from typing import Callable
 
 from ... import aio
+from ...entries import Guard
 from ...leases.lease import Lease
 from ...runtime import background
 from ...runtime.background import log
@@ -41,10 +42,14 @@ class Shard:
     To test a handler without a server, pass it `Shard(index, token)`, and call `stop`.
     """
 
-    def __init__(self, index: int, token: int, *, _lease: Lease | None = None) -> None:
+    def __init__(
+        self, index: int, token: int, *, _name: str = "shard", _lease: Lease | None = None
+    ) -> None:
         self.index = index
         #: The fencing token, which is greater than that of every earlier owner of this shard.
         self.token = token
+        #: Lets a write succeed only while this worker owns the shard.
+        self.guard = Guard(_name, token=token)
         self._lease = _lease
         self._stopping = aio.Signal()
 

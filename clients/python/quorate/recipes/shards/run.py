@@ -132,7 +132,8 @@ class Coordinator:
             # A view retries transient errors itself.
             self._worker.error = self._worker.error or error
             return
-        if entries is None:
+        # A view omits a value only if a later list is on its way.
+        if entries is None or any(entry.meta_omitted for entry in entries):
             return
 
         decision = decide(entries, self._member.id, self._count)
@@ -264,5 +265,6 @@ class Coordinator:
                 continue
             # Only a view that contains this claim is sure to contain all earlier claims.
             if self._tokens.get(claim.name) == claim.leader.token:
-                shard = Shard(claim.index, int(claim.leader.token), _lease=claim.leader)
+                token = int(claim.leader.token)
+                shard = Shard(claim.index, token, _name=claim.name, _lease=claim.leader)
                 claim.handler = self._start_handler(shard)
