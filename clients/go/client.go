@@ -67,6 +67,7 @@ type Client struct {
 	open      context.Context
 	closeOpen context.CancelCauseFunc
 	tasks     taskSet
+	heldNames heldNames
 	// revocations has one element for each lease that is being revoked.
 	revocations chan struct{}
 

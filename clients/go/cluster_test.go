@@ -299,6 +299,8 @@ type link struct {
 	isSilent atomic.Bool
 	// requests has the method and path of each request.
 	requests output
+	// disconnect closes all connections.
+	disconnect func()
 }
 
 // message is a request that a link has received. It can be delivered at any later time.
@@ -312,6 +314,7 @@ func newLink(t *testing.T, target string) *link {
 	l := &link{target: target}
 	server := httptest.NewServer(l)
 	l.url = server.URL
+	l.disconnect = server.CloseClientConnections
 	t.Cleanup(func() {
 		server.Listener.Close()
 		server.CloseClientConnections()

@@ -80,6 +80,10 @@ func IfAbsent() Option {
 // not hold, the write fails with [ErrGuardFailed]. A guarded write is never sent again once it may
 // have been applied.
 //
+// The writes that one of this client's names guards are applied in order, even after an unknown
+// outcome. If a write has several such guards, that holds for the first one. A write under a lease
+// is in order with the other writes of that lease instead.
+//
 // A Guard is an [Option], and a leader gets one from [Held.Guard].
 type Guard struct {
 	fields guardFields
@@ -339,6 +343,10 @@ func marshal(v any) ([]byte, error) {
 }
 
 func encodeMeta(v any) (json.RawMessage, error) {
+	if raw, ok := v.(json.RawMessage); ok && raw != nil && len(raw) == 0 {
+		return nil, ErrMetaOmitted
+	}
+
 	meta, err := marshal(v)
 	switch {
 	case err != nil:

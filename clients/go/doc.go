@@ -15,7 +15,7 @@ package quorate
 //
 //   - client.go, access.go: the settings, and the secrets that follow their files
 //   - entry.go, errors.go: what calls return
-//   - command.go, writes.go, reads.go: the plain calls
+//   - command.go, writes.go, reads.go, list.go: the plain calls
 //   - failover.go: the attempts of one call
 //   - servers.go: the servers to choose from
 //   - batching.go: attempts that share a request

@@ -1,8 +1,11 @@
 package quorate
 
 import (
+	"cmp"
 	"encoding/json"
+	"fmt"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -14,8 +17,9 @@ type Entry struct {
 	Member string `json:"member,omitempty"`
 
 	// Meta is a JSON object. The client may share it between entries, so do not modify it.
-	Meta json.RawMessage `json:"meta"`
-	// MetaOmitted says that Meta is empty only because it is above 16 KiB. A lookup returns it.
+	// If it is omitted, it has no bytes, so that decoding it or writing it back fails.
+	Meta json.RawMessage `json:"meta,omitempty"`
+	// MetaOmitted says that Meta is above 16 KiB, or was not asked for. A lookup returns it.
 	MetaOmitted bool `json:"meta_omitted,omitempty"`
 	// Lease is the id of the lease with which the entry ends, or empty.
 	Lease string `json:"lease,omitempty"`
@@ -32,9 +36,69 @@ type Entry struct {
 	JoinedAt time.Time `json:"joined_at"`
 }
 
-// DecodeMeta stores the metadata in v, like [json.Unmarshal].
+// DecodeMeta stores the metadata in v, like [json.Unmarshal], or fails with [ErrMetaOmitted].
 func (e Entry) DecodeMeta(v any) error {
+	if e.MetaOmitted {
+		return ErrMetaOmitted
+	}
 	return json.Unmarshal(e.Meta, v)
+}
+
+// dropPlaceholder removes the empty object that JSON has in place of omitted metadata.
+func (e *Entry) dropPlaceholder() {
+	if e != nil && e.MetaOmitted {
+		e.Meta = json.RawMessage{}
+	}
+}
+
+// emptyMeta is shared by all rows without metadata. It has no spare capacity to append to.
+var emptyMeta = json.RawMessage{'{', '}'}
+
+// appendRows parses tab-separated rows, each of which ends with a line break. The strings of the
+// entries are parts of the text, so that most rows need no allocation.
+func appendRows(entries []Entry, text string) ([]Entry, error) {
+	for text != "" {
+		var row string
+		row, text, _ = strings.Cut(text, "\n")
+		var columns [9]string
+		hasNext := true
+		for i := range columns {
+			if !hasNext {
+				return nil, fmt.Errorf("a row has only %d columns", i)
+			}
+			columns[i], row, hasNext = strings.Cut(row, "\t")
+		}
+
+		node, nodeErr := strconv.ParseUint(columns[6], 10, 64)
+		millis, timeErr := strconv.ParseInt(columns[7], 10, 64)
+		if nodeErr != nil || timeErr != nil {
+			return nil, cmp.Or(nodeErr, timeErr)
+		}
+		revision := Revision(cmp.Or(columns[4], columns[3]))
+		e := Entry{Token: Token{columns[3]}, Revision: revision, Lease: columns[5], Node: node}
+
+		switch flags := columns[0]; {
+		case strings.HasPrefix(flags, "n"):
+			e.Name, e.Owner, e.RegisteredAt = columns[1], columns[2], time.UnixMilli(millis).UTC()
+		case strings.HasPrefix(flags, "m"):
+			e.Group, e.Member, e.JoinedAt = columns[1], columns[2], time.UnixMilli(millis).UTC()
+		default:
+			return nil, fmt.Errorf("a row has the flags %q", flags)
+		}
+
+		e.Meta = emptyMeta
+		if meta := columns[8]; meta != "{}" {
+			e.Meta = json.RawMessage(meta)
+			e.MetaOmitted = meta == ""
+		}
+		entries = append(entries, e)
+	}
+	return entries, nil
+}
+
+// id returns the name, or the member within its group.
+func (e *Entry) id() string {
+	return cmp.Or(e.Name, e.Member)
 }
 
 // key is the identity of an entry. A name keeps its key when its owner changes.

@@ -26,6 +26,9 @@ var (
 	ErrReleased = errors.New("quorate: released by its holder")
 	// ErrClosed means that the client, or the local copy, has been closed.
 	ErrClosed = errors.New("quorate: closed: create a new one to continue")
+	// ErrMetaOmitted means that the metadata of an entry was used, although it is omitted.
+	ErrMetaOmitted = errors.New("quorate: the metadata of the entry was omitted: " +
+		"look the entry up with the client's Whereis or Member")
 	// ErrNeedsCP means that a client in the mode ap was asked for a lease.
 	ErrNeedsCP = errors.New("quorate: the Go client holds leases only in the mode cp: set Mode " +
 		"to quorate.CP, or register the service with `quorate agent`, which holds it in ap")
@@ -55,6 +58,7 @@ const (
 	codeUnknownHost  Code = "unknown_host"
 	codeWrongCluster Code = "wrong_cluster"
 	codeWrongShape   Code = "wrong_shape"
+	codeMalformed    Code = "malformed"
 	codeOverloaded   Code = "overloaded"
 	codeRegistryFull Code = "registry_full"
 	codeTooLarge     Code = "too_large"

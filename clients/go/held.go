@@ -112,6 +112,7 @@ func (h *Held) forget() {
 	defer l.mu.Unlock()
 	if l.entries[h.entry.key()] == h {
 		delete(l.entries, h.entry.key())
+		l.client.heldNames.remove(h)
 		close(h.forgotten)
 	}
 }
@@ -177,6 +178,7 @@ func (l *Lease) noteRejection(err error) error {
 func (l *Lease) hold(entry Entry, ownsLease bool) *Held {
 	if old := l.held(entry.key()); old != nil {
 		if old.entry.Token == entry.Token {
+			l.client.heldNames.put(old, entry.Revision)
 			return old
 		}
 		old.lose()
@@ -189,6 +191,7 @@ func (l *Lease) hold(entry Entry, ownsLease bool) *Held {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.entries[entry.key()] = h
+	l.client.heldNames.put(h, entry.Revision)
 	return h
 }
 
@@ -197,6 +200,44 @@ func (l *Lease) held(k key) *Held {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.entries[k]
+}
+
+// heldNames finds the epochs of a guarded write, because a guard alone fences only other holders,
+// and not this holder's abandoned attempts (protocol C6). A name stays here until it is known to be
+// gone, because its guard may still hold after the lease's deadline.
+type heldNames struct {
+	byName sync.Map
+}
+
+type heldName struct {
+	held *Held
+	// revision is that of the last write of the name.
+	revision Revision
+}
+
+func (names *heldNames) put(h *Held, revision Revision) {
+	if h.entry.Name != "" {
+		names.byName.Store(h.entry.Name, heldName{h, revision})
+	}
+}
+
+func (names *heldNames) remove(h *Held) {
+	if found, ok := names.byName.Load(h.entry.Name); ok && found.(heldName).held == h {
+		names.byName.CompareAndDelete(h.entry.Name, found)
+	}
+}
+
+// epochsFor returns the epochs of the first guard that names a grant of this client, or nil.
+func (names *heldNames) epochsFor(guards []guardFields) *epochs {
+	for _, guard := range guards {
+		if found, ok := names.byName.Load(guard.Name); ok {
+			name := found.(heldName)
+			if guard.Token == name.held.entry.Token.text || guard.Revision == string(name.revision) {
+				return &name.held.lease.epochs
+			}
+		}
+	}
+	return nil
 }
 
 // turn is the right to write one entry of a lease. Turns come in the order in which they were

@@ -178,6 +178,12 @@ func (l *Lease) startRevocation() *task {
 			_, err := c.call(c.open, r)
 			return err
 		})
+
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		for _, h := range l.entries {
+			c.heldNames.remove(h)
+		}
 		if lacksLease(err) {
 			return nil
 		}

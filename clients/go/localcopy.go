@@ -2,6 +2,7 @@ package quorate
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"sync"
@@ -9,6 +10,11 @@ import (
 
 // LocalCopy holds the entries that match a filter, and follows their changes like [Client.Watch].
 // Reading it sends no request, and also works during an outage.
+//
+// In the mode cp, each read shows one revision, and so no part of a transaction. The copy looks up
+// metadata above 16 KiB, which stays omitted only until a later change of its entry has arrived.
+// It keeps trying until it is closed, even if its access token is rejected, so check
+// [LocalCopy.IsCurrent] before you act on it.
 type LocalCopy struct {
 	watcher *watcher
 	stop    context.CancelCauseFunc
@@ -16,10 +22,7 @@ type LocalCopy struct {
 	stopped chan struct{}
 	err     error
 
-	mu sync.RWMutex
-	// byGroup has each group's members by their id. The names are under the empty group. An entry
-	// is replaced, but never modified.
-	byGroup map[string]map[string]*Entry
+	mu      sync.RWMutex
 	changed chan struct{}
 }
 
@@ -29,10 +32,10 @@ func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, erro
 	local := &LocalCopy{
 		watcher: c.newWatcher(filter.query()),
 		stopped: make(chan struct{}),
-		byGroup: map[string]map[string]*Entry{},
 		changed: make(chan struct{}),
 	}
-	local.watcher.report = local.apply
+	local.watcher.view.isCopy = true
+	local.watcher.report = local.notify
 	hasState := local.changed
 
 	var following context.Context
@@ -63,45 +66,20 @@ func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, erro
 	}
 }
 
-func (local *LocalCopy) apply(update Update) bool {
+func (local *LocalCopy) notify(Update) bool {
 	local.mu.Lock()
 	defer local.mu.Unlock()
-	for _, change := range update.Changes {
-		entry := change.Entry
-		group := local.byGroup[entry.Group]
-		if group == nil {
-			group = map[string]*Entry{}
-			local.byGroup[entry.Group] = group
-		}
-
-		if change.Kind == Removed {
-			delete(group, entry.id())
-		} else {
-			group[entry.id()] = &entry
-		}
-		if len(group) == 0 {
-			delete(local.byGroup, entry.Group)
-		}
-	}
-
 	close(local.changed)
 	local.changed = make(chan struct{})
 	return true
 }
 
-// id returns the name, or the member within its group.
-func (e *Entry) id() string {
-	if e.Name != "" {
-		return e.Name
-	}
-	return e.Member
-}
-
 // Whereis returns the entry of a name, and whether the copy has one.
 func (local *LocalCopy) Whereis(name string) (Entry, bool) {
-	local.mu.RLock()
-	defer local.mu.RUnlock()
-	if entry := local.byGroup[""][name]; entry != nil {
+	v := &local.watcher.view
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	if entry := v.get(key{name: name}); entry != nil {
 		return *entry, true
 	}
 	return Entry{}, false
@@ -121,12 +99,13 @@ func (local *LocalCopy) Members(group string) []Entry {
 }
 
 func (local *LocalCopy) sorted(group string) []Entry {
-	local.mu.RLock()
-	found := make([]*Entry, 0, len(local.byGroup[group]))
-	for _, entry := range local.byGroup[group] {
+	v := &local.watcher.view
+	v.mu.RLock()
+	found := make([]*Entry, 0, len(v.byGroup[group]))
+	for _, entry := range v.byGroup[group] {
 		found = append(found, entry)
 	}
-	local.mu.RUnlock()
+	v.mu.RUnlock()
 
 	slices.SortFunc(found, func(a, b *Entry) int { return strings.Compare(a.id(), b.id()) })
 	entries := make([]Entry, len(found))
@@ -145,7 +124,7 @@ func (local *LocalCopy) Changed() <-chan struct{} {
 }
 
 // IsCurrent returns whether the copy is up to date: it is connected to a server that reaches a
-// quorum (cp) or is sure (ap), and is less than 4 s behind that server.
+// quorum (cp) or is sure (ap), is less than 4 s behind that server, and waits for no failed lookup.
 func (local *LocalCopy) IsCurrent() bool {
 	w := local.watcher
 	return int64(w.client.clock.now()) < w.currentUntil.Load()
@@ -166,4 +145,38 @@ func (local *LocalCopy) Err() error {
 func (local *LocalCopy) Close() {
 	local.stop(ErrClosed)
 	<-local.stopped
+}
+
+// fetchOmitted looks up an entry's omitted metadata for a local copy, and keeps trying until the
+// context ends. If the entry has changed since, its value stays omitted, because a newer one would
+// not fit the other entries.
+func (w *watcher) fetchOmitted(ctx context.Context, entry *Entry) error {
+	entry.dropPlaceholder()
+	if !entry.MetaOmitted || !w.view.isCopy {
+		return nil
+	}
+	known := w.view.get(entry.key())
+	if known != nil && known.Revision == entry.Revision && !known.MetaOmitted {
+		entry.Meta, entry.MetaOmitted = known.Meta, false
+		return nil
+	}
+
+	c := w.client
+	for hasWarned := false; ; hasWarned = true {
+		found, err := c.readEntry(ctx, readRequest(entry.key().path(), decodeAs[Entry], nil))
+		if err == nil && found.Revision == entry.Revision {
+			*entry = found
+		}
+		if err == nil || errors.Is(err, ErrNotFound) {
+			return nil
+		}
+
+		w.currentUntil.Store(0)
+		if !hasWarned && ctx.Err() == nil {
+			go c.log.Warn("quorate: a local copy is waiting for a large value", "error", err)
+		}
+		if !sleep(ctx, jitter(retryPause)) {
+			return err
+		}
+	}
 }

@@ -15,27 +15,25 @@ const (
 	searchPause = 2 * time.Second
 )
 
-// ReadOption changes the consistency of a read.
+// ReadOption changes the consistency of a read, or what a list includes.
 type ReadOption struct {
-	query string
+	query     string
+	omitsMeta bool
 }
 
 // Stale lets a server in the mode cp respond from its own copy, even without a quorum.
 func Stale() ReadOption {
-	return ReadOption{"&consistency=stale"}
+	return ReadOption{query: "&consistency=stale"}
 }
 
 // MinRevision makes a server wait until it has applied this revision.
 func MinRevision(revision Revision) ReadOption {
-	return ReadOption{"&min_revision=" + url.QueryEscape(string(revision))}
+	return ReadOption{query: "&min_revision=" + url.QueryEscape(string(revision))}
 }
 
-// List is the result of listing names or members.
-type List struct {
-	// Entries is sorted by name or member.
-	Entries []Entry
-	// Sure is false if a server in the mode ap has responded although it may lack live entries.
-	Sure bool
+// WithoutMeta makes a list omit all metadata; see [Entry.MetaOmitted]. A lookup ignores it.
+func WithoutMeta() ReadOption {
+	return ReadOption{omitsMeta: true}
 }
 
 // Whereis returns the entry of a name. It fails with [ErrNotFound] if the name is free.
@@ -59,47 +57,6 @@ func (c *Client) Member(
 	}
 	path := key{group: group, member: member}.path()
 	return c.readEntry(ctx, readRequest(path, decodeAs[Entry], options))
-}
-
-// Names lists the names that begin with a prefix. A list of more than 1,000 entries takes several
-// requests, each with its own timeout and revision.
-func (c *Client) Names(ctx context.Context, prefix string, options ...ReadOption) (List, error) {
-	return c.list(ctx, "names", "&prefix="+url.QueryEscape(prefix), options)
-}
-
-// Members lists the members of a group, in the same way as [Client.Names].
-func (c *Client) Members(ctx context.Context, group string, options ...ReadOption) (List, error) {
-	if err := checkIdentifier("group", group); err != nil {
-		return List{}, &Error{call: "a list", causes: []error{err}}
-	}
-	return c.list(ctx, "groups/"+escapeSegment(group)+"/members", "", options)
-}
-
-func (c *Client) list(ctx context.Context, path, query string, options []ReadOption) (List, error) {
-	type page struct {
-		Names   []Entry `json:"names"`
-		Members []Entry `json:"members"`
-		Next    *string `json:"next"`
-	}
-
-	list := List{Sure: true}
-	after := ""
-	for {
-		r := readRequest(path, decodeAs[page], options)
-		r.query += "&limit=1000" + query + after
-		response, err := c.read(ctx, r)
-		if err != nil {
-			return List{}, err
-		}
-
-		page := response.value.(*page)
-		list.Entries = append(append(list.Entries, page.Names...), page.Members...)
-		list.Sure = list.Sure && !response.isUnsure
-		if page.Next == nil {
-			return list, nil
-		}
-		after = "&after=" + url.QueryEscape(*page.Next)
-	}
 }
 
 func readRequest(path string, decode func([]byte) (any, error), options []ReadOption) *request {

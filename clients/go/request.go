@@ -52,6 +52,9 @@ type request struct {
 	isWrite   bool
 	isGuarded bool
 	isStale   bool
+	// listLifetime is nil unless the request is for a whole list. An attempt then succeeds once its
+	// response begins, and its value is a [download], which ends with this context.
+	listLifetime context.Context
 
 	// isShareable is true if command, or the lookup of name, may become a part of a batch.
 	isShareable bool
@@ -173,6 +176,7 @@ func (s *server) parse(head *http.Response, body []byte, r *request) *response {
 	result.failure = f
 	err := json.Unmarshal(body, &f.problem)
 	if err == nil && f.Code != "" && f.Status == head.StatusCode {
+		f.Current.dropPlaceholder()
 		f.mayBeApplied = f.Outcome != "not_applied"
 		return result
 	}

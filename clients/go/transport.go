@@ -19,7 +19,7 @@ const (
 	idleConnectionsMax = 1_024
 	// dialTimeout ends a dial that has outlived its request.
 	dialTimeout = 30 * time.Second
-	// responseBytesMax is far above the largest page that a server sends.
+	// responseBytesMax is far above the largest response, except for a whole list.
 	responseBytesMax = 64 << 20
 )
 
@@ -61,6 +61,9 @@ func (s *server) exchange(
 ) *response {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
+	if r.listLifetime != nil {
+		return s.beginList(ctx, mode, r, time.Until(deadline))
+	}
 
 	// The transport asks for a second connection only if it has sent no byte of a write.
 	mayBeSent := false

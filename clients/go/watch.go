@@ -9,6 +9,7 @@ import (
 	"math"
 	"net/http"
 	"net/url"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -64,7 +65,7 @@ type Change struct {
 
 // Update is what a watch has learned in one step.
 type Update struct {
-	// Changes has the changes of one revision, unless IsState is true.
+	// Changes has the changes of one revision or transaction, unless IsState is true.
 	Changes []Change
 	// IsState is true if Changes has the differences between the whole state and what the watch has
 	// reported so far. That is so in the first update, and after the watch has missed changes.
@@ -77,6 +78,8 @@ type Update struct {
 // A watch outlasts outages, and resumes at another server. If no server has the changes since then,
 // or after any failover in the mode ap, it reads the state again, and reports the differences. It
 // reports an entry that is missing at an unsure server only once a sure server lacks it too.
+//
+// Metadata above 16 KiB is omitted; see [Entry.MetaOmitted].
 //
 // The sequence ends with one error: that of the context, or a rejection that waiting cannot fix.
 func (c *Client) Watch(ctx context.Context, filter Filter) iter.Seq2[Update, error] {
@@ -109,7 +112,7 @@ type watcher struct {
 	position string
 	// state has the pages so far while the state is being read. The view is not touched until they
 	// are complete, so a stream that breaks halfway leaves it consistent.
-	state    []Entry
+	state    [][]Entry
 	view     view
 	hasState bool
 
@@ -127,7 +130,7 @@ func (c *Client) newWatcher(query string) *watcher {
 		query:   query,
 		cursor:  cursor{servers: c.servers, current: first},
 		working: first,
-		view:    newView(),
+		view:    view{byGroup: map[string]map[string]*Entry{}, heldBack: map[key]struct{}{}},
 	}
 }
 
@@ -177,7 +180,9 @@ func (w *watcher) run(ctx context.Context) error {
 
 		w.failures.record(f)
 		count := len(c.servers.ring())
-		if (f.isFinal() && !f.isTemporary()) || w.failures.areUnanimous(count) {
+		// A lease outlasts an access token that is renewed late, so a local copy has to as well.
+		isRejected := w.failures.areUnanimous(count) && !(w.view.isCopy && w.hasState)
+		if (f.isFinal() && !f.isTemporary()) || isRejected {
 			return w.failures.toError("watch", false)
 		}
 
@@ -210,7 +215,7 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 	}
 
 	r := &request{method: http.MethodGet, path: "watch", query: w.query}
-	r.header = http.Header{"Quorate-Heartbeats": {"true"}}
+	r.header = http.Header{"Quorate-Heartbeats": {"true"}, "Quorate-Rows": {"true"}}
 	r.decode = func([]byte) (any, error) { return nil, errors.New("no stream") }
 	if w.position == "" {
 		r.query += "&initial=true"
@@ -240,10 +245,11 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 				stopSearch = c.searchSureServer(ctx, s, closeStream)
 			}
 		}
-		update, err := w.handle(e)
-		if err != nil {
+		if err := w.handle(ctx, e); err != nil {
 			return st.fail(err)
 		}
+		changes, hasChanged := w.view.takeChanges()
+		update := Update{Changes: changes, IsState: e.name != "change"}
 
 		// A reader of the first state sees that it is current, but old entries never count as such.
 		isFirst := e.name == "synced" && !w.hasState
@@ -251,7 +257,7 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 			w.hasState = true
 			w.publishCurrency()
 		}
-		if (isFirst || len(update.Changes) > 0) && !w.report(update) {
+		if (isFirst || hasChanged) && !w.report(update) {
 			return st.fail(errStopped)
 		}
 		w.publishCurrency()
@@ -266,8 +272,8 @@ func (w *watcher) publishCurrency() {
 	}
 }
 
-// handle applies one event, and returns its changes. An error ends the stream.
-func (w *watcher) handle(e event) (Update, error) {
+// handle applies one event to the view. An error ends the stream.
+func (w *watcher) handle(ctx context.Context, e event) error {
 	var body struct {
 		Entries []Entry `json:"entries"`
 		Changes []struct {
@@ -278,10 +284,29 @@ func (w *watcher) handle(e event) (Update, error) {
 		Quorum *bool `json:"quorum"`
 		heartbeat
 	}
+	var err error
 	switch e.name {
+	case "rows":
+		text := string(e.data)
+		body.Entries, err = appendRows(make([]Entry, 0, strings.Count(text, "\n")), text)
 	case "state", "change", "progress", "heartbeat":
-		if err := json.Unmarshal(e.data, &body); err != nil {
-			return Update{}, fmt.Errorf("the event %s is invalid: %w", e.name, err)
+		err = json.Unmarshal(e.data, &body)
+	}
+	if err != nil {
+		return fmt.Errorf("the event %s is invalid: %w", e.name, err)
+	}
+
+	for i := range body.Entries {
+		if err := w.fetchOmitted(ctx, &body.Entries[i]); err != nil {
+			return err
+		}
+	}
+	for i := range body.Changes {
+		change := &body.Changes[i]
+		if change.Kind == "ended" || change.Kind == "left" {
+			change.Entry.dropPlaceholder()
+		} else if err := w.fetchOmitted(ctx, &change.Entry); err != nil {
+			return err
 		}
 	}
 
@@ -290,34 +315,38 @@ func (w *watcher) handle(e event) (Update, error) {
 		w.position = e.id
 	}
 
-	var update Update
 	switch e.name {
 	case "heartbeat":
 		w.lag.record(body.heartbeat, w.client.clock.now())
-	case "state":
-		w.state = append(w.state, body.Entries...)
+	case "rows", "state":
+		w.state = append(w.state, body.Entries)
 	case "synced":
 		w.noteProgress()
-		update = Update{Changes: w.view.compare(w.state), IsState: true}
+		w.view.mu.Lock()
+		defer w.view.mu.Unlock()
+		w.view.compare(w.state)
 		w.state = nil
 		if !w.isUnsure {
-			update.Changes = w.view.release(update.Changes)
+			w.view.release()
 		}
 	case "change":
 		w.noteProgress()
+		w.view.mu.Lock()
+		defer w.view.mu.Unlock()
 		for _, change := range body.Changes {
 			switch change.Kind {
 			case "registered", "updated", "joined":
-				update.Changes = w.view.put(update.Changes, change.Entry)
+				w.view.put(&change.Entry)
 			case "ended", "left":
-				update.Changes =
-					w.view.remove(update.Changes, change.Entry, change.Reason, w.isUnsure)
+				w.view.remove(&change.Entry, change.Reason, w.isUnsure)
 			}
 		}
 	case "sure":
 		// Before the state is complete, this server may still list what the previous one lacked.
 		if w.position != "" {
-			update = Update{Changes: w.view.release(nil), IsState: true}
+			w.view.mu.Lock()
+			defer w.view.mu.Unlock()
+			w.view.release()
 		}
 	case "progress":
 		if body.Quorum == nil || *body.Quorum {
@@ -329,14 +358,14 @@ func (w *watcher) handle(e event) (Update, error) {
 		// Perhaps only this server is partitioned from the leader.
 		w.isStalled = true
 		if len(w.servers.ring()) > 1 {
-			return update, errors.New("the server has lost contact with the leader")
+			return errors.New("the server has lost contact with the leader")
 		}
 	case "resync":
-		return update, errResync
+		return errResync
 	case "overflow":
-		return update, errors.New("the watcher has read the state too slowly")
+		return errors.New("the watcher has read the state too slowly")
 	}
-	return update, nil
+	return nil
 }
 
 // noteProgress records that the current server works. The client's calls follow the watch there.

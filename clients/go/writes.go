@@ -1,6 +1,7 @@
 package quorate
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -36,7 +37,7 @@ func (c *Client) Leave(ctx context.Context, group, member string, options ...Opt
 	return err
 }
 
-// execute sends one command, with the epoch of a lease unless that is nil.
+// execute sends one command, with the epoch of its lease, or else of its guards.
 func (c *Client) execute(ctx context.Context, command Command, lease *epochs) (Entry, error) {
 	if err := command.check(); err != nil {
 		return Entry{}, err
@@ -48,7 +49,7 @@ func (c *Client) execute(ctx context.Context, command Command, lease *epochs) (E
 		r = batchRequest([]Command{command}, command.guards)
 		r.command = &command
 	}
-	r.lease = lease
+	r.lease = cmp.Or(lease, c.heldNames.epochsFor(command.guards))
 	r.isGuarded = len(command.guards) > 0
 	// A batch in ap would reserve no name.
 	r.isShareable = c.mode == CP && !r.isGuarded
@@ -142,6 +143,7 @@ func (c *Client) sendBatch(
 	}
 
 	r := batchRequest(commands, guards)
+	r.lease = c.heldNames.epochsFor(guards)
 	if isHarmlessLate {
 		r.resend = resendInTurn
 	}
@@ -193,6 +195,10 @@ func decodeParts(count int) func([]byte) (any, error) {
 		}
 		if len(batch.Results) != count {
 			return nil, fmt.Errorf("%d results instead of %d", len(batch.Results), count)
+		}
+		for i := range batch.Results {
+			batch.Results[i].Entry.dropPlaceholder()
+			batch.Results[i].Current.dropPlaceholder()
 		}
 		return batch.Results, nil
 	}
