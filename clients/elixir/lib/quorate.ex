@@ -118,12 +118,13 @@ defmodule Quorate do
 
   @typedoc """
   A registry entry: a `:name` with its `:owner`, or a `:member` of a `:group`. The `:cause` and
-  `:credential` appear only in a `t:change/0`.
+  `:credential` appear only in a `t:change/0`. The `:meta` is `:omitted` if a server has left it
+  out, as it does above 16 KiB. `lookup/2` always returns it.
   """
   @type entry :: %{
           optional(:name | :owner | :group | :member | :credential) => String.t(),
           optional(:cause) => cause,
-          meta: meta,
+          meta: meta | :omitted,
           lease: String.t() | nil,
           token: pos_integer | String.t(),
           revision: String.t()
@@ -136,7 +137,12 @@ defmodule Quorate do
   """
   @type change :: {:put | :delete, entry} | :reset
 
-  @typedoc "A condition of a write in `cp`. A name without a client is one at the write's client."
+  @typedoc """
+  A condition of a write in `cp`. A name without a client is one at the write's client.
+
+  The writes that a name of the same client guards are applied in order, even after an unknown
+  outcome. If a write has several such guards, that holds for the first one.
+  """
   @type guard :: {key, [token: pos_integer] | [revision: String.t()] | :absent}
 
   @typedoc "A command of `transact/2`. Its entries belong to no process, and have no lease."
@@ -408,6 +414,13 @@ defmodule Quorate do
   @spec token(key) :: pos_integer | String.t() | nil
   def token(key), do: unwrap_token(fetch_token(key), key)
 
+  @doc """
+  Returns the guard that lets a write succeed only while a local process keeps this name, such as
+  the child of a `Quorate.Singleton`. Call it once when the process starts. Exits like `token/1`.
+  """
+  @spec guard(key) :: guard
+  def guard(key), do: {key, token: token(key)}
+
   @doc "Works like `token/1`, but returns `:error` if the name is not held, or may be lost."
   @spec fetch_token(key) :: {:ok, pos_integer | String.t()} | :error
   def fetch_token(key) do
@@ -519,22 +532,26 @@ defmodule Quorate do
 
   @doc """
   Returns the members of a group, each with its metadata. Logs a warning when lists begin to come
-  from an unsure server; see `fetch_members/1`.
+  from an unsure server; see `fetch_members/2`.
+
+  In `cp`, the list shows one revision. The client's `:timeout` applies anew to each 64 KiB of it.
+  With `meta: false`, all metadata is `:omitted`.
   """
-  @spec members(key) :: [{owner, map}]
-  def members(key) do
-    {_certainty, members} = fetch_members(key)
+  @spec members(key, meta: boolean) :: [{owner, map | :omitted}]
+  def members(key, options \\ []) do
+    {_certainty, members} = fetch_members(key, options)
     members
   end
 
   @doc """
-  Like `members/1`, but also returns whether the list is complete. `:unsure` occurs only in `ap`,
+  Like `members/2`, but also returns whether the list is complete. `:unsure` occurs only in `ap`,
   and means that live members may be missing, and that no sure server was found within 0.3 s.
   """
-  @spec fetch_members(key) :: {:sure | :unsure, [{owner, map}]}
-  def fetch_members(key) do
+  @spec fetch_members(key, meta: boolean) :: {:sure | :unsure, [{owner, map | :omitted}]}
+  def fetch_members(key, options \\ []) do
     {config, _, group} = split(key)
-    {certainty, members} = unwrap!(Limiter.run(config, fn -> Entry.members(config, group) end))
+    options = Keyword.validate!(options, meta: true)
+    {certainty, members} = config |> within(nil, &Entry.members(&1, group, options)) |> unwrap!()
     Client.note_list(config, key, certainty)
     {certainty, members}
   end
@@ -543,7 +560,7 @@ defmodule Quorate do
   Sends the caller the owner of a name or the members of a group, initially and after each change.
 
   The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`,
-  with the values that `owner/1` and `members/1` return. The returned process is linked to the
+  with the values that `owner/1` and `members/2` return. The returned process is linked to the
   caller, and ends with it. To stop watching earlier, call `GenServer.stop/1` on that process.
 
   With `:entries`, a list of filters takes the place of the name: `:name`, `:name_prefix` and
@@ -555,10 +572,14 @@ defmodule Quorate do
   entry that has changed since the last message. The first message begins with `:reset` and has all
   entries, and so does the message after a reconnection.
 
+  In `cp`, each message shows one revision, and so no part of a transaction. The watch looks up
+  metadata above 16 KiB, which is `:omitted` only if a later change of its entry is on its way.
+
   All watches of the same name, group or filters share one connection for each client, so every
   process of a node may watch its room. The first message can therefore lag behind the caller's own
   write, like any later one. While no server accepts the watch, for example because each has reached
-  its limit of streams, the watch logs a warning and keeps trying.
+  its limit of streams, the watch logs a warning and keeps trying; see `watch_current?/1`. If all
+  servers reject a watch that has worked, it exits after the `:ttl`, for which a lease keeps trying.
 
   A slow reader should pass `active: :once`. The watch then pauses after each message until
   `watch_next/1` is called, so the reader gets the newest state instead of a backlog.
@@ -577,6 +598,14 @@ defmodule Quorate do
   @doc "Lets a watch with `active: :once` send the newest state as soon as it has changed."
   @spec watch_next(pid) :: :ok
   defdelegate watch_next(watch), to: Watcher, as: :next
+
+  @doc """
+  Returns whether a watch is up to date: it is connected to a server that reaches a quorum (`cp`) or
+  is sure (`ap`), and is less than 4 s behind it. Messages that the receiver has not yet read or
+  asked for do not count.
+  """
+  @spec watch_current?(pid) :: boolean
+  defdelegate watch_current?(watch), to: Watcher, as: :current?
 
   @doc """
   Returns the `:client` that a key refers to, with its `:mode`, `:ttl` and `:timeout`. Also returns

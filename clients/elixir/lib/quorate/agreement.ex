@@ -24,7 +24,7 @@ defmodule Quorate.Agreement do
   @doc "Returns whether the body of a response is a rejection that another server may not share."
   def local_rejection?(body), do: match?(%{"code" => code} when code in @codes, body)
 
-  @doc "Records a failed attempt, given the result of `Quorate.HTTP.request/7`."
+  @doc "Records a failed attempt, given the result of `Quorate.HTTP.request/8`."
   def record(agreement, server, response) do
     agreement = Map.put(agreement, server, stance(server, response))
     if rejection(agreement), do: agreement, else: %{}

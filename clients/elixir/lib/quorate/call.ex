@@ -10,6 +10,9 @@ defmodule Quorate.Call do
   # For example, servers 1 and 2 of three are silent, and a read has 1,800 ms. The call waits 600 ms
   # for server 1. It then probes server 2, and server 3 after another 50 ms. Server 3 responds and
   # gets the second attempt, while the first attempt stays in flight.
+  #
+  # A long list reports its progress, which moves the deadline and ends all other attempts. So it is
+  # sent once, however long it takes, unless its server fails or falls silent.
 
   alias Quorate.{Agreement, ClientConfig, Clock, Limiter, Probes, Request, Response}
   alias Quorate.{Search, Servers, Spawn}
@@ -21,6 +24,7 @@ defmodule Quorate.Call do
   - `mark`: the client's preferred server at the start. The call changes the preference on success
     only if no other call has done so since.
   - `attempts`, `latest`: the attempts so far, and the request as the latest one has sent it.
+  - `processes`: the process of each server's latest attempt.
   - `agreement`: the servers' results since one has rejected the client; see `Quorate.Agreement`.
   - `probes`: `:due` as soon as an attempt starts, in case its server turns out to be silent. A
     failure without a timeout resets it to `:not_needed`. No attempt starts while it is `:running`.
@@ -34,12 +38,14 @@ defmodule Quorate.Call do
           mark: integer | nil,
           attempts: Attempts.t(),
           latest: Request.t() | nil,
+          processes: %{Servers.server() => pid},
           agreement: Agreement.t(),
           probes: :not_needed | :due | :running
         }
   @enforce_keys [:config, :request, :timeout, :deadline, :begins_with_probes]
   defstruct @enforce_keys ++
-              [mark: nil, attempts: %Attempts{}, latest: nil, agreement: %{}, probes: :not_needed]
+              [mark: nil, attempts: %Attempts{}, latest: nil, processes: %{}] ++
+              [agreement: %{}, probes: :not_needed]
 
   @doc "Returns the result that `Quorate.Client.request/5` describes."
   def run(config, %Request{} = request, timeout) do
@@ -79,7 +85,8 @@ defmodule Quorate.Call do
   defp try_server(call, server, times) do
     case Request.prepare(call.request) do
       {:ok, attempt} ->
-        start_attempt(call, attempt, server, Clock.monotonic() + times.timeout)
+        pid = start_attempt(call, attempt, server, Clock.monotonic() + times.timeout)
+        call = put_in(call.processes[server], pid)
         attempts = Attempts.started(call.attempts, server)
         await(%{call | attempts: attempts, latest: attempt, probes: :due}, times.wait)
 
@@ -91,8 +98,10 @@ defmodule Quorate.Call do
   defp start_attempt(%{config: config, agreement: agreement}, attempt, server, deadline) do
     parent = self()
 
+    progress = if Request.list?(attempt), do: fn -> send(parent, {:progress, server}) end
+
     Spawn.link(fn ->
-      response = Request.attempt(attempt, config, server, agreement, deadline)
+      response = Request.attempt(attempt, config, server, agreement, deadline, progress)
 
       case Response.classify(response) do
         {:ok, status, body, headers} ->
@@ -133,6 +142,14 @@ defmodule Quorate.Call do
           do: try_server(call, server, Schedule.times(call)),
           else: retry(call)
 
+      {:progress, server} ->
+        call = if server in call.attempts.running, do: follow(call, server), else: call
+        await(call, div(call.timeout, 2))
+
+      # A list has begun to arrive while the probes were running.
+      {:silent, _servers} when call.probes != :running ->
+        await(call, time)
+
       {:silent, servers} ->
         try_next(%{call | attempts: Attempts.skip(call.attempts, servers), probes: :not_needed})
     after
@@ -144,6 +161,19 @@ defmodule Quorate.Call do
           give_up(call)
         end
     end
+  end
+
+  defp follow(%{attempts: attempts} = call, server) do
+    for other <- attempts.running -- [server] do
+      Process.unlink(call.processes[other])
+      Process.exit(call.processes[other], :kill)
+    end
+
+    # A list that always breaks off must not prolong the call forever.
+    is_early = Attempts.count(attempts, server) <= 2
+    deadline = if is_early, do: Clock.monotonic() + call.config.timeout, else: call.deadline
+    probes = if call.probes == :running, do: :due, else: call.probes
+    %{call | attempts: %{attempts | running: [server]}, deadline: deadline, probes: probes}
   end
 
   # Only a response of the registry shows that the earlier attempts are fenced.

@@ -14,9 +14,9 @@ defmodule Quorate.Client do
   # - `Call`, `CallOnce`: the failover of a request that may be resent, and of one that may not.
   # - `Probes`, `Agreement`: the handling of silent servers, and of servers that reject the client.
   # - `Search`: the search for a better server in `ap`.
-  # - `Servers`, `HTTP`: the addresses, and the connections.
+  # - `Servers`, `HTTP`, `Rows`: the addresses, the connections, and the format of lists.
 
-  alias Quorate.{Call, CallOnce, Clock, Log, Request, Response, Search, Servers}
+  alias Quorate.{Call, CallOnce, Clock, Log, Request, Response, Rows, Search, Servers}
 
   # The longest time in ms for which a list from an unsure server waits for a better server.
   @brief_search_timeout 300
@@ -49,11 +49,42 @@ defmodule Quorate.Client do
       else: CallOnce.run(config, request, timeout)
   end
 
-  @doc "Reads like `request/5`, but briefly looks for a better server after an unsure response."
-  def read_sure(config, path) do
+  @doc """
+  Reads a whole list as one response. Returns `{:ok, {:sure | :unsure, entries}}`, or an error of
+  `failure/1`. `key` is the field that has the entries if the server knows no rows.
+  """
+  def list(config, path, key) do
+    # Only a server that cannot send whole lists obeys the limit.
+    with {:ok, 200, body, origin} <- read_sure(config, path <> "limit=1000&"),
+         {:ok, entries} <- entries(body, key) do
+      {:ok, {if(origin.standing == :sure, do: :sure, else: :unsure), entries}}
+    else
+      {:ok, _status, %{"code" => "malformed"} = problem, _origin} ->
+        advice = "If the server does not know a parameter, upgrade the servers"
+        {:error, {:refused, "#{Response.describe(problem)}. #{advice}"}}
+
+      other ->
+        failure(other)
+    end
+  end
+
+  defp entries({:rows, text}, _key) do
+    with :error <- Rows.parse(String.split(text, "\n", trim: true)),
+         do: {:error, "a row of the list is invalid: is this a Quorate server?"}
+  end
+
+  defp entries(%{"next" => nil} = page, key), do: {:ok, Map.fetch!(page, key)}
+
+  defp entries(_page, _key) do
+    advice = "upgrade the servers to 0.8.0 or later"
+    {:error, {:refused, "the server is too old to send a long list in one piece: #{advice}"}}
+  end
+
+  # Briefly looks for a better server after an unsure response.
+  defp read_sure(config, path) do
     deadline = Clock.monotonic() + config.timeout
 
-    with {:ok, _status, _body, origin} = first <- request(config, "GET", path) do
+    with {:ok, _status, _body, origin} = first <- read_rows(config, path, config.timeout) do
       case read_at_better_server(config, path, origin, deadline) do
         {:ok, 200, _body, _origin} = second ->
           second
@@ -70,8 +101,11 @@ defmodule Quorate.Client do
     search_timeout = min(div(Clock.time_left(deadline), 2), @brief_search_timeout)
 
     if search_timeout > 0 and Search.move_to_better(config, origin, search_timeout),
-      do: request(config, "GET", path, nil, timeout: deadline - Clock.monotonic())
+      do: read_rows(config, path, deadline - Clock.monotonic())
   end
+
+  defp read_rows(config, path, timeout),
+    do: request(config, "GET", path, nil, headers: ["quorate-rows: true"], timeout: timeout)
 
   @doc "Logs that a list may be incomplete, unless the client's previous list was unsure too."
   def note_list(config, key, certainty) do

@@ -35,12 +35,15 @@ defmodule Quorate.Config do
     @moduledoc false
     # The state of a local copy. `waiters` has the callers of `await_change/3` by their monitors,
     # each with the value that it knows. A waiter leaves as soon as another value arrives.
+    # `is_omitted` is true while `value` is older than a large one that was replaced too quickly.
 
     @type t :: %__MODULE__{
+            watch: pid,
+            is_omitted: boolean,
             value: map | nil | :not_loaded,
             waiters: %{reference => {GenServer.from(), known :: term}}
           }
-    defstruct value: :not_loaded, waiters: %{}
+    defstruct watch: nil, is_omitted: false, value: :not_loaded, waiters: %{}
   end
 
   # The bounds of the backoff between two attempts of an update, in ms.
@@ -190,6 +193,10 @@ defmodule Quorate.Config do
     end
   end
 
+  @doc "Returns false while the value of a copy may be outdated; see `Quorate.watch_current?/1`."
+  @spec current?(GenServer.server()) :: boolean
+  def current?(copy), do: GenServer.call(copy, :current?)
+
   @doc "Waits until the value of a copy differs from `known`, and returns the newest value."
   @spec await_change(GenServer.server(), term, timeout) :: {:ok, value} | {:error, :timeout}
   def await_change(copy, known, timeout \\ :infinity)
@@ -202,11 +209,16 @@ defmodule Quorate.Config do
   @impl true
   def init(key) do
     %{client: client, name: name} = Quorate.resolve(key)
-    {:ok, _} = Quorate.watch(:entries, {client, name: name})
-    {:ok, %State{}}
+    {:ok, watch} = Quorate.watch(:entries, {client, name: name})
+    {:ok, %State{watch: watch}}
   end
 
   @impl true
+  def handle_call(:current?, _from, state) do
+    has_value = state.value != :not_loaded and not state.is_omitted
+    {:reply, has_value and Quorate.watch_current?(state.watch), state}
+  end
+
   def handle_call({:await, known, timeout}, {pid, _} = from, state) do
     if state.value in [known, :not_loaded] do
       monitor = Process.monitor(pid)
@@ -218,7 +230,11 @@ defmodule Quorate.Config do
   end
 
   @impl true
+  def handle_info({:quorate, :entries, _, [%{meta: :omitted}]}, state),
+    do: {:noreply, %{state | is_omitted: true}}
+
   def handle_info({:quorate, :entries, _, entries}, state) do
+    state = %{state | is_omitted: false}
     value = List.first(entries)[:meta]
     changed = for {monitor, {_, known}} <- state.waiters, known !== value, do: monitor
     {:noreply, Enum.reduce(changed, %{state | value: value}, &reply(&2, &1, {:ok, value}))}

@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Fence, Owner, Renewer, Response, Search, Validity}
+  alias Quorate.{Client, Clock, Fence, Owner, Renewer, Response, Rows, Search, Validity}
 
   @typedoc """
   A name, one process's membership, or a `Quorate.Place`, which has only a lease. The strings are
@@ -282,27 +282,19 @@ defmodule Quorate.Entry do
   # timestamp. The decimal fencing tokens of `cp` keep their order when parsed in the same way.
   defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
-  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`, which is sure only if all pages are."
-  def members(config, group, cursor \\ "") do
-    path = "/groups/#{encode(group)}/members?limit=1000&#{cursor}"
+  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`."
+  def members(config, group, meta: with_meta) do
+    path = "/groups/#{encode(group)}/members?#{unless with_meta, do: "meta=false&"}"
 
-    with {:ok, 200, %{"members" => page, "next" => next}, origin} <-
-           Client.read_sure(config, path),
-         {:ok, {certainty, rest}} <- members_after(config, group, next) do
-      page =
-        for %{"member" => text, "meta" => meta} <- page,
-            member = Owner.parse(text),
-            do: {member, meta}
+    with {:ok, {certainty, entries}} <- Client.list(config, path, "members") do
+      members =
+        for entry <- entries,
+            member = Owner.parse(entry["member"]),
+            do: {member, Rows.meta(entry)}
 
-      certainty = if origin.standing == :sure, do: certainty, else: :unsure
-      {:ok, {certainty, page ++ rest}}
-    else
-      other -> Client.failure(other)
+      {:ok, {certainty, members}}
     end
   end
-
-  defp members_after(_config, _group, nil), do: {:ok, {:sure, []}}
-  defp members_after(config, group, next), do: members(config, group, "after=#{encode(next)}&")
 
   @doc "Returns the path of a key in the HTTP API."
   def path({:name, name}), do: "/names/#{encode(name)}"

@@ -8,12 +8,13 @@ defmodule Quorate.Feed do
   #
   # - Each stream starts with the complete state. The feed never resumes from a position, so it
   #   stays correct even after the cluster was restored from a backup or recreated.
+  # - A view is published only between two events, and so never shows a part of a transaction.
   # - The feed exits with its last watcher, or with `{:shutdown, rejection}` if the servers reject
   #   the watch.
 
   use GenServer
   alias Quorate.{ClientConfig, Clock, Response, Search, Servers, View}
-  alias Quorate.Feed.{Connection, Outage, Topic, Watchers}
+  alias Quorate.Feed.{Connection, Lag, Outage, Topic, Values, Watchers}
 
   @typedoc """
   - `key`: the topic as its first watcher wrote it, for the log.
@@ -21,6 +22,9 @@ defmodule Quorate.Feed do
   - `outage`: the failures since the feed last worked.
   - `view`: the state of the current stream, which is incomplete until it is `synced`.
   - `held_since`: the time since which the view retains entries that an unsure server lacks.
+  - `lag`, `has_quorum`: what the stream's heartbeats and its last `progress` have said.
+  - `current_until`: an atomic with the time until which the published view is up to date. Watchers
+    read it without a message, because the feed may be waiting for a server.
   - `watchers`: the watchers, and the last complete view, which outlasts a broken stream.
   """
   @type t :: %__MODULE__{
@@ -31,11 +35,15 @@ defmodule Quorate.Feed do
           outage: Outage.t(),
           view: View.t(),
           held_since: Clock.monotonic() | nil,
+          lag: Lag.t() | nil,
+          has_quorum: boolean,
+          current_until: :atomics.atomics_ref(),
           watchers: Watchers.t()
         }
-  @enforce_keys [:config, :topic, :key, :watchers]
+  @enforce_keys [:config, :topic, :key, :watchers, :current_until]
   defstruct @enforce_keys ++
-              [connection: %Connection{}, outage: %Outage{}, view: %View{}, held_since: nil]
+              [connection: %Connection{}, outage: %Outage{}, view: %View{}, held_since: nil] ++
+              [lag: nil, has_quorum: true]
 
   # The interval in ms at which a feed with an unsure server checks for a better one.
   @unsure_interval 250
@@ -44,12 +52,16 @@ defmodule Quorate.Feed do
   @doc "Starts a feed with its first watcher, and returns its pid."
   def start(config, topic, key, watcher) do
     watchers = %Watchers{config: config, topic: topic}
-    state = %__MODULE__{config: config, topic: topic, key: key, watchers: watchers}
+    fields = [config: config, topic: topic, key: key, watchers: watchers]
+    state = struct!(__MODULE__, [current_until: :atomics.new(1, [])] ++ fields)
     {:ok, feed} = GenServer.start(__MODULE__, {state, watcher})
     feed
   end
 
-  @doc "Keeps the feed running for as long as this watcher lives."
+  @doc """
+  Keeps the feed running for as long as this watcher lives. Each watcher, including the first one,
+  gets the message `{:current_until, atomic}`.
+  """
   def subscribe(feed, watcher), do: GenServer.cast(feed, {:subscribe, watcher})
 
   @doc """
@@ -61,12 +73,11 @@ defmodule Quorate.Feed do
   @impl true
   def init({state, watcher}) do
     send(self(), :open)
-    {:ok, update_in(state.watchers, &Watchers.add(&1, watcher))}
+    {:ok, state |> note_currency() |> add_watcher(watcher)}
   end
 
   @impl true
-  def handle_cast({:subscribe, watcher}, state),
-    do: wait(update_in(state.watchers, &Watchers.add(&1, watcher)))
+  def handle_cast({:subscribe, watcher}, state), do: wait(add_watcher(state, watcher))
 
   # A new watcher does not begin with the view of a broken stream, which may be very old.
   def handle_cast({:request, watcher, nil}, %{view: %{synced: false}} = state),
@@ -83,6 +94,11 @@ defmodule Quorate.Feed do
     if known < state.watchers.version,
       do: wait(serve_now(state, watcher)),
       else: wait(serve_later(state, watcher))
+  end
+
+  defp add_watcher(state, watcher) do
+    send(watcher, {:current_until, state.current_until})
+    update_in(state.watchers, &Watchers.add(&1, watcher))
   end
 
   defp serve_now(state, watcher), do: update_in(state.watchers, &Watchers.serve_now(&1, watcher))
@@ -163,7 +179,15 @@ defmodule Quorate.Feed do
   defp reopen(state) do
     connection = Connection.close(state.connection)
     Process.send_after(self(), :open, :rand.uniform(@reopen_delay_max))
-    {:noreply, %{state | connection: connection, view: View.restart(state.view), held_since: nil}}
+    state = %{state | connection: connection, view: View.restart(state.view), held_since: nil}
+    {:noreply, note_currency(%{state | lag: nil, has_quorum: true})}
+  end
+
+  defp note_currency(%{view: view, lag: lag} = state) do
+    is_flowing = view.synced and not view.unsure and state.has_quorum and lag != nil
+    until = if is_flowing, do: lag.current_until, else: Clock.monotonic()
+    :atomics.put(state.current_until, 1, until)
+    state
   end
 
   defp warn(state, why), do: update_in(state.outage, &Outage.warn_once(&1, state.key, why))
@@ -171,7 +195,8 @@ defmodule Quorate.Feed do
   ## Reading a stream
 
   # Applies the events of one chunk, and publishes the view once for all of them.
-  defp apply_events(state, []), do: listen(publish(state))
+  defp apply_events(state, []),
+    do: listen(publish(update_in(state.connection, &Connection.reset_deadline/1)))
 
   defp apply_events(state, [event | rest]) do
     case event do
@@ -182,16 +207,36 @@ defmodule Quorate.Feed do
         fail_over(publish(state), "the server cannot reach a leader")
 
       {_name, :error} ->
-        fail_over(publish(state), "an event is not JSON")
+        fail_over(publish(state), "an event is invalid")
+
+      {"heartbeat", {:ok, data}} ->
+        apply_events(%{state | lag: Lag.record(state.lag, data, Clock.monotonic())}, rest)
 
       {name, {:ok, data}} ->
-        apply_events(%{state | view: View.update(state.view, name, data)}, rest)
+        case with_values(state, data) do
+          {:ok, data} ->
+            view = View.update(state.view, name, data)
+            apply_events(%{state | view: view, has_quorum: data["quorum"] != false}, rest)
+
+          # The next stream tries again.
+          {:error, {_kind, why}} ->
+            reopen(warn(publish(state), why))
+        end
     end
   end
 
+  defp with_values(%{topic: %{subject: :owner}}, data), do: {:ok, data}
+  defp with_values(state, data), do: Values.fetch(state.config, state.view, data)
+
   defp publish(%{view: %{synced: false}} = state), do: state
 
+  # A heartbeat must not cost each watcher a whole list.
+  defp publish(%{view: %{touched: touched} = view} = state)
+       when touched == %{} and view.missing == %{} and view.unsure == state.watchers.newest.unsure,
+       do: note_currency(state)
+
   defp publish(%{view: view} = state) do
+    note_currency(state)
     outage = Outage.recovered(state.outage, state.key)
     held_since = if view.missing != %{}, do: state.held_since || Clock.monotonic()
     watchers = Watchers.publish(state.watchers, view)

@@ -3,7 +3,7 @@ defmodule Quorate.HTTP do
   # A minimal HTTP client with one connection per request, which the server closes after responding.
   # OTP's httpc is unsuitable, because it automatically waits and retries after a 503.
 
-  alias Quorate.Clock
+  alias Quorate.{Clock, Rows}
 
   @typedoc """
   A response with its header lines in lower case, `:not_sent` if there was no connection, or
@@ -18,24 +18,31 @@ defmodule Quorate.HTTP do
   # The default buffer holds only about six events.
   @listen [active: :once, buffer: 65_536]
 
-  @doc "Sends a request, and waits up to `timeout` ms for its `t:result/0`."
-  def request(config, server, method, path, body, timeout, headers \\ []) do
+  # The bytes of a list that have to arrive within each of the client's timeouts.
+  @progress_min 65_536
+
+  @doc """
+  Sends a request, and waits up to `timeout` ms for its `t:result/0`. With a function `progress`,
+  each 64 KiB of the response are reported to it, and restart the client's timeout.
+  """
+  def request(config, server, method, path, body, timeout, headers \\ [], progress \\ nil) do
     deadline = Clock.monotonic() + timeout
 
     case open(config, server, method, path, body, timeout, headers) do
-      {:ok, stream} -> finish(stream, read(stream, deadline, []), timeout)
+      {:ok, stream} when progress == nil -> finish(stream, read(stream, deadline, []), timeout)
+      {:ok, stream} -> finish(stream, download(stream, deadline, "", config, progress), timeout)
       failure -> describe(failure, timeout)
     end
   end
 
   @doc """
   Requests a stream. Returns `{:stream, stream}` if the status is 200, and the stream then
-  continues with the rest of the headers. Any other result is that of `request/7`.
+  continues with the rest of the headers. Any other result is that of `request/8`.
   """
-  def open_stream(config, server, path, timeout) do
+  def open_stream(config, server, path, timeout, headers \\ []) do
     deadline = Clock.monotonic() + timeout
 
-    case open(config, server, "GET", path, "", timeout, []) do
+    case open(config, server, "GET", path, "", timeout, headers) do
       {:ok, stream} -> read_status(stream, deadline, timeout)
       failure -> describe(failure, timeout)
     end
@@ -79,7 +86,8 @@ defmodule Quorate.HTTP do
          {status, ""} <- Integer.parse(status),
          [headers, body] <- String.split(rest, "\r\n\r\n", parts: 2),
          headers = headers |> String.downcase(:ascii) |> String.split("\r\n"),
-         false <- Enum.any?(headers, &truncated?(&1, body)) do
+         false <- Enum.any?(headers, &truncated?(&1, body)),
+         false <- Rows.announced?(headers) and not Rows.complete?(body) do
       {:ok, status, headers, body}
     else
       _ ->
@@ -100,6 +108,24 @@ defmodule Quorate.HTTP do
       {:ok, text} -> read(stream, deadline, [texts, text])
       {:error, :closed} -> {:ok, IO.iodata_to_binary(texts)}
       error -> error
+    end
+  end
+
+  defp download({module, socket} = stream, deadline, text, config, progress) do
+    case module.recv(socket, 0, Clock.time_left(deadline)) do
+      {:ok, part} when rem(byte_size(text), @progress_min) + byte_size(part) < @progress_min ->
+        download(stream, deadline, text <> part, config, progress)
+
+      {:ok, part} ->
+        progress.()
+        set_options(stream, buffer: @progress_min)
+        download(stream, Clock.monotonic() + config.timeout, text <> part, config, progress)
+
+      {:error, :closed} ->
+        {:ok, text}
+
+      error ->
+        error
     end
   end
 
@@ -144,8 +170,10 @@ defmodule Quorate.HTTP do
   end
 
   @doc "Requests the next chunk of a stream as a message to this process."
-  def listen({:ssl, socket}), do: :ssl.setopts(socket, @listen)
-  def listen({:gen_tcp, socket}), do: :inet.setopts(socket, @listen)
+  def listen(stream), do: set_options(stream, @listen)
+
+  defp set_options({:ssl, socket}, options), do: :ssl.setopts(socket, options)
+  defp set_options({:gen_tcp, socket}, options), do: :inet.setopts(socket, options)
 
   def close({module, socket}), do: module.close(socket)
 

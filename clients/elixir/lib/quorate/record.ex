@@ -2,7 +2,7 @@ defmodule Quorate.Record do
   @moduledoc false
   # Reads and writes complete registry entries (`t:Quorate.entry/0`), with metadata and revision.
 
-  alias Quorate.{Client, Clock, Entry}
+  alias Quorate.{Client, Clock, Entry, Rows}
 
   @fields ~w(name owner group member meta lease token revision cause credential)a
   @causes Map.new([:release, :expiry, :intervention], &{Atom.to_string(&1), &1})
@@ -13,7 +13,7 @@ defmodule Quorate.Record do
   def parse(config, json) do
     present = Enum.filter(@fields, &Map.has_key?(json, Atom.to_string(&1)))
     entry = Map.new(present, &{&1, json[Atom.to_string(&1)]})
-    entry = Map.replace_lazy(entry, :cause, &cause/1)
+    entry = entry |> Map.replace_lazy(:cause, &cause/1) |> Map.replace(:meta, Rows.meta(json))
     %{entry | token: token(config, entry.token)}
   end
 
@@ -94,12 +94,12 @@ defmodule Quorate.Record do
 
   @doc """
   Writes a name without a lease. Returns `{:ok, entry}`, `:conflict`, `{:guard_failed, problem}` or
-  an error.
+  an error. The options are those of `Quorate.Request.new/5`.
   """
-  def put(config, name, body, if_match) do
+  def put(config, name, body, if_match, options \\ []) do
     path = Entry.path({:name, name}) <> "?"
 
-    case Client.call(config, "PUT", path, body, headers: condition(if_match)) do
+    case Client.call(config, "PUT", path, body, [headers: condition(if_match)] ++ options) do
       {:ok, status, json} when status in [200, 201] -> {:ok, parse(config, json)}
       {:ok, _status, %{"code" => "guard_failed"} = problem} -> {:guard_failed, problem}
       {:ok, status, _} when status in [409, 412] -> :conflict

@@ -12,7 +12,7 @@ defmodule Quorate.Request do
   - `body`: encoded JSON, or empty.
   - `may_be_resent`: true if another attempt may follow an abandoned one, because the abandoned
     attempt is harmless at any later time. Every other request is sent once.
-  - `fence`, `epoch`: the fence of the write's lease, and the epoch that an attempt carries.
+  - `fence`, `epoch`: the fence of the write's lease or guard, and the epoch of an attempt.
   - `wanted?`: returns false once a later write has replaced this one. No attempt follows then.
   """
   @type t :: %__MODULE__{
@@ -122,15 +122,19 @@ defmodule Quorate.Request do
   def abandon(%{epoch: nil}), do: :ok
   def abandon(attempt), do: Fence.raise_to(attempt.fence, attempt.epoch + 1)
 
-  @doc "Makes one attempt that ends by the deadline. Returns a `t:Quorate.HTTP.result/0`."
-  def attempt(%__MODULE__{} = request, config, server, agreement, deadline) do
+  @doc """
+  Makes one attempt that ends by the deadline. Returns a `t:Quorate.HTTP.result/0`. For `progress`,
+  see `Quorate.HTTP.request/8`.
+  """
+  def attempt(%__MODULE__{} = request, config, server, agreement, deadline, progress \\ nil) do
     with :ok <- Agreement.probe(agreement, config, server, Clock.time_left(deadline)) do
       timeout = max(Clock.time_left(deadline), 1)
 
       # The server gets less time, so that its response arrives before the deadline.
       server_timeout = div(timeout * 9, 10) |> max(1) |> min(@server_timeout_max)
       path = "#{request.path}timeout_ms=#{server_timeout}"
-      HTTP.request(config, server, request.method, path, request.body, timeout, request.headers)
+      %{method: method, body: body, headers: headers} = request
+      HTTP.request(config, server, method, path, body, timeout, headers, progress)
     end
   end
 
@@ -156,6 +160,8 @@ defmodule Quorate.Request do
   def hedged?(request), do: read?(request) or String.starts_with?(request.path, "/leases")
 
   def read?(request), do: request.method == "GET" or request.path == "/lookup?"
+
+  def list?(request), do: "quorate-rows: true" in request.headers
 
   def keep_alive?(request), do: String.ends_with?(request.path, "/keepalive?")
 end

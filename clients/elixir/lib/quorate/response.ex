@@ -2,7 +2,7 @@ defmodule Quorate.Response do
   @moduledoc false
   # Interprets the result of one attempt, which is a `t:Quorate.HTTP.result/0`.
 
-  alias Quorate.{Agreement, Clock, JSON}
+  alias Quorate.{Agreement, Clock, JSON, Rows}
 
   @doc """
   Returns `{:error, why}` if the request should be retried, either at another server or later.
@@ -15,7 +15,7 @@ defmodule Quorate.Response do
   end
 
   def classify({:ok, status, headers, text}) do
-    case JSON.decode(text) do
+    case decode(headers, text) do
       {:ok, body} ->
         if retryable?(status, body),
           do: {:error, describe(body)},
@@ -27,6 +27,10 @@ defmodule Quorate.Response do
   end
 
   def classify({_failure, why}), do: {:error, why}
+
+  # The caller parses the rows, so that a long list is not copied from one process to the next.
+  defp decode(headers, text),
+    do: if(Rows.announced?(headers), do: {:ok, {:rows, text}}, else: JSON.decode(text))
 
   defp retryable?(_status, %{"code" => "epoch_stale"}), do: true
 

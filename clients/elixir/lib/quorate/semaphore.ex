@@ -81,6 +81,17 @@ defmodule Quorate.Semaphore do
          Quorate.fetch_token({permit.client, permit.name}) == {:ok, permit.token})
   end
 
+  @doc """
+  Returns the guard that lets a write succeed only while a permit is held. It needs a limit of 1,
+  because only such a permit holds a name.
+  """
+  @spec guard(permit) :: Quorate.guard()
+  def guard(%__MODULE__{limit: 1} = permit),
+    do: {{permit.client, permit.name}, token: permit.token}
+
+  def guard(%__MODULE__{}),
+    do: raise(ArgumentError, "Quorate: only a permit with a limit of 1 can guard a write")
+
   # The caller enforces the deadline, because the holder may be waiting for a response.
   defp acquire(request) do
     {:ok, holder} = Task.start(fn -> Holder.run(request) end)

@@ -57,6 +57,10 @@ defmodule Quorate.Shards do
   @spec start_link(keyword) :: GenServer.on_start()
   def start_link(options), do: GenServer.start_link(Worker, Pool.new!(options))
 
+  @doc "Returns the guard that lets a write succeed only while a shard has this fencing token."
+  @spec guard(Quorate.key(), non_neg_integer, pos_integer) :: Quorate.guard()
+  def guard(pool, index, token), do: {Pool.key(Quorate.resolve(pool), index), token: token}
+
   @doc """
   Returns the child that runs a shard, on any node. The caller need not be a worker, so the count is
   not checked: an index of `count` or more gives `{:error, :no_owner}`. A negative index raises.

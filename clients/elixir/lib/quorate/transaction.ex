@@ -4,7 +4,7 @@ defmodule Quorate.Transaction do
   #
   # `guards!/2` and `commands!/2` run in the caller, so that a malformed argument raises there.
 
-  alias Quorate.{Client, Key, Meta, Name, Record}
+  alias Quorate.{Client, Entry, Fence, Key, Meta, Name, Record, Renewer}
 
   @typedoc "The JSON of each guard, with its name as the caller wrote it."
   @type guards :: [{Quorate.key(), map}]
@@ -68,7 +68,7 @@ defmodule Quorate.Transaction do
     # The field `guards` makes a batch a transaction, even if the list is empty.
     body = %{commands: commands, guards: bodies(guards)}
 
-    case Client.call(config, "POST", "/batch?", body) do
+    case fenced(config, guards, &Client.call(config, "POST", "/batch?", body, &1)) do
       {:ok, 200, %{"results" => results}} -> {:ok, Enum.map(results, &result(config, &1))}
       {:ok, _, %{"code" => "guard_failed"} = problem} -> {:error, failed(config, guards, problem)}
       {:ok, _, %{"code" => code, "command" => index}} -> {:error, {:rejected, index, code}}
@@ -81,9 +81,48 @@ defmodule Quorate.Transaction do
 
   @doc "Writes one name like `Quorate.Record.put/4`, but only if all guards hold."
   def put(config, name, body, if_match, guards) do
+    body = Map.put(body, :guards, bodies(guards))
+
     with {:guard_failed, problem} <-
-           Record.put(config, name, Map.put(body, :guards, bodies(guards)), if_match),
+           fenced(config, guards, &Record.put(config, name, body, if_match, &1)),
          do: {:error, failed(config, guards, problem)}
+  end
+
+  # Calls `write` with the options that attach the epoch of the first guard which names a grant of
+  # this client. A guard alone fences only other holders, and not this holder's abandoned attempts.
+  defp fenced(config, guards, write) do
+    case Enum.find_value(bodies(guards), &fence(config, &1)) do
+      nil ->
+        write.([])
+
+      fence ->
+        # The request outlives a caller that is killed, which abandons the write too.
+        caller = self()
+        sentinel = spawn(fn -> abandon_on_exit(caller, fence) end)
+        result = write.(fences: [fence], wanted?: fn -> Process.alive?(caller) end)
+        Process.exit(sentinel, :kill)
+        result
+    end
+  end
+
+  defp abandon_on_exit(caller, fence) do
+    monitor = Process.monitor(caller)
+
+    receive do
+      {:DOWN, ^monitor, _, _, _} -> Fence.raise_to(fence, Fence.epoch(fence) + 1)
+    end
+  end
+
+  defp fence(_config, %{absent: true}), do: nil
+
+  defp fence(config, guard) do
+    with %Entry{} = entry <- Renewer.find(config.name, {:name, guard.name}) do
+      is_own_token = {entry.lease, guard[:token]} in Entry.grants(entry)
+      if is_own_token or guard[:revision] == entry.revision, do: entry.fence
+    end
+  catch
+    # A client that is restarting holds no name.
+    :exit, {:noproc, _} -> nil
   end
 
   defp bodies(guards), do: for({_key, json} <- guards, do: json)

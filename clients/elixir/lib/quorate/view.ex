@@ -33,6 +33,9 @@ defmodule Quorate.View do
   def entries(view),
     do: :lists.keymerge(1, Enum.sort(view.missing), :gb_trees.to_list(view.shown))
 
+  @doc "Returns the version of an entry that an earlier stream has left, or `nil`."
+  def retained(view, entry), do: view.missing[key(entry)]
+
   @doc "Drops the retained entries that the server does not list."
   def drop_missing(view), do: %{view | missing: %{}, touched: merge(view.touched, view.missing)}
 

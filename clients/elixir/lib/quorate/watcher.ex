@@ -7,7 +7,7 @@ defmodule Quorate.Watcher do
   # is false, so a slow receiver builds up no backlog here, and delays no other watcher.
 
   use GenServer
-  alias Quorate.{Client, ClientConfig, Feed, Feeds}
+  alias Quorate.{Client, ClientConfig, Clock, Feed, Feeds}
   alias Quorate.Feed.Topic
 
   @typedoc """
@@ -15,6 +15,7 @@ defmodule Quorate.Watcher do
   - `active`: true, `:once`, or false until the receiver asks for the next message.
   - `feed`: the monitored feed of the topic.
   - `version`: the version of the last value from that feed. Versions of two feeds do not compare.
+  - `current_until`: that of the feed; see `t:Quorate.Feed.t/0`.
   - `last_sent`: the receiver's value, which is never sent twice in a row.
   """
   @type t :: %__MODULE__{
@@ -25,10 +26,11 @@ defmodule Quorate.Watcher do
           active: boolean | :once,
           feed: pid | nil,
           version: pos_integer | nil,
+          current_until: :atomics.atomics_ref() | nil,
           last_sent: :nothing | term
         }
   @enforce_keys [:config, :topic, :key, :receiver, :active]
-  defstruct @enforce_keys ++ [feed: nil, version: nil, last_sent: :nothing]
+  defstruct @enforce_keys ++ [feed: nil, version: nil, current_until: nil, last_sent: :nothing]
 
   @doc """
   Starts a watcher that exits with the calling process. `target` is an encoded name or group, or a
@@ -50,6 +52,13 @@ defmodule Quorate.Watcher do
   @doc "Lets a watcher with `active: :once` send one more message."
   def next(watcher), do: GenServer.cast(watcher, :next)
 
+  @doc "Implements `Quorate.watch_current?/1`."
+  def current?(watcher) do
+    GenServer.call(watcher, :current?, :infinity)
+  catch
+    :exit, _ended -> false
+  end
+
   @impl true
   def init(state) do
     # The link alone would not stop this process if the receiver exits normally.
@@ -69,6 +78,12 @@ defmodule Quorate.Watcher do
   end
 
   @impl true
+  def handle_call(:current?, _from, %{version: nil} = state), do: {:reply, false, state}
+
+  def handle_call(:current?, _from, state),
+    do: {:reply, Clock.time_left(:atomics.get(state.current_until, 1)) > 0, state}
+
+  @impl true
   def handle_cast(:next, %{active: false} = state),
     do: {:noreply, request(%{state | active: :once})}
 
@@ -82,6 +97,9 @@ defmodule Quorate.Watcher do
 
     {:noreply, %{state | version: version} |> pass_on(value) |> request()}
   end
+
+  def handle_info({:current_until, atomic}, state),
+    do: {:noreply, %{state | current_until: atomic}}
 
   def handle_info({:DOWN, _, :process, feed, reason}, %{feed: feed} = state) do
     case reason do

@@ -7,7 +7,7 @@ defmodule Quorate.Feed.Connection do
   #
   # A blank line ends each event.
 
-  alias Quorate.{Client, Clock, Entry, HTTP, JSON, Limiter, Probes, Response, Servers}
+  alias Quorate.{Client, Clock, Entry, HTTP, JSON, Limiter, Probes, Response, Rows, Servers}
 
   @typedoc """
   - `server`: the server of the current or last stream.
@@ -54,7 +54,9 @@ defmodule Quorate.Feed.Connection do
   def open(config, server, topic) do
     path = "/watch?initial=true&" <> URI.encode_query(topic.filters, :rfc3986)
 
-    case HTTP.open_stream(config, server, path, config.timeout) do
+    headers = ["quorate-rows: true", "quorate-heartbeats: true"]
+
+    case HTTP.open_stream(config, server, path, config.timeout, headers) do
       {:stream, stream} ->
         deadline = Clock.monotonic() + config.timeout
 
@@ -68,6 +70,9 @@ defmodule Quorate.Feed.Connection do
 
   @doc "Requests the next chunk as a message, which the caller passes to `handle_message/2`."
   def listen(connection), do: HTTP.listen(connection.stream)
+
+  @doc "Restarts the wait for the next bytes, so that the feed's own work is not taken for silence."
+  def reset_deadline(connection), do: %{connection | deadline: Clock.monotonic() + @silence_max}
 
   def close(connection) do
     if connection.stream, do: HTTP.close(connection.stream)
@@ -99,7 +104,7 @@ defmodule Quorate.Feed.Connection do
   def handle_message(%{stream: {_module, socket}} = connection, {transport, socket, chunk})
       when transport in [:tcp, :ssl] do
     {events, buffer} = split(connection.buffer, chunk)
-    {:events, events, %{connection | buffer: buffer, deadline: Clock.monotonic() + @silence_max}}
+    {:events, events, reset_deadline(%{connection | buffer: buffer})}
   end
 
   def handle_message(%{stream: {_module, socket}}, message) when elem(message, 1) == socket,
@@ -107,9 +112,9 @@ defmodule Quorate.Feed.Connection do
 
   def handle_message(_connection, _message), do: :unrelated
 
-  # The buffer is scanned only when a newline arrives, so long events stay cheap.
+  # The buffer is scanned only when an event may end, so long events stay cheap.
   defp split(buffer, chunk) do
-    if String.contains?(chunk, "\n") do
+    if String.contains?(chunk, "\n\n") or String.starts_with?(chunk, "\n") do
       {blocks, [rest]} = (buffer <> chunk) |> String.split("\n\n") |> Enum.split(-1)
       {Enum.flat_map(blocks, &parse_block/1), rest}
     else
@@ -117,9 +122,15 @@ defmodule Quorate.Feed.Connection do
     end
   end
 
-  # Other lines, such as HTTP headers and heartbeats, match neither pattern and are skipped.
+  # Other lines, such as HTTP headers and comments, match neither pattern and are skipped.
   defp parse_block(block) do
     lines = String.split(block, "\n")
-    for "event: " <> name <- lines, "data: " <> text <- lines, do: {name, JSON.decode(text)}
+    data = for "data: " <> text <- lines, do: text
+    for "event: " <> name <- lines, do: parse_event(name, data)
   end
+
+  defp parse_event("rows", rows),
+    do: {"state", with({:ok, entries} <- Rows.parse(rows), do: {:ok, %{"entries" => entries}})}
+
+  defp parse_event(name, data), do: {name, JSON.decode(Enum.join(data, "\n"))}
 end

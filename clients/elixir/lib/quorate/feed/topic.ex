@@ -2,7 +2,7 @@ defmodule Quorate.Feed.Topic do
   @moduledoc false
   # The thing that a watch observes. Watches with equal topics share one `Quorate.Feed`.
 
-  alias Quorate.{Name, Owner, Record}
+  alias Quorate.{Name, Owner, Record, Rows}
 
   @typedoc """
   - `subject`: the kind of value that the watch reports; see `Quorate.watch/3`.
@@ -44,7 +44,8 @@ defmodule Quorate.Feed.Topic do
     do: Enum.find_value(entries, &Owner.parse(&1["owner"]))
 
   def value(%{subject: :members}, _config, entries),
-    do: for(entry <- entries, member = Owner.parse(entry["member"]), do: {member, entry["meta"]})
+    do:
+      for(entry <- entries, member = Owner.parse(entry["member"]), do: {member, Rows.meta(entry)})
 
   def value(%{subject: :entries}, config, entries),
     do: Enum.map(entries, &Record.parse(config, &1))

@@ -66,7 +66,7 @@ defmodule Quorate.Semaphore.Queue do
 
       # A holder with a limit of 1 may release the name after its membership, so its lock only
       # delays the permit. Any other lock is a plain lock.
-      lock != nil and permit.limit > 1 and lock.meta["limit"] !== 1 ->
+      lock != nil and permit.limit > 1 and not match?(%{"limit" => 1}, lock.meta) ->
         {:refused, describe_lock(permit, lock)}
 
       map_size(queue.ahead) >= permit.limit ->
