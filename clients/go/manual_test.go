@@ -14,7 +14,9 @@ import (
 
 // listing returns the block of the manual that contains a text.
 func listing(t *testing.T, part string) string {
-	blocks := strings.Split(string(must(os.ReadFile("../../docs/clients/go.md"))), "```")
+	manual := must(os.ReadFile("../../docs/clients/go.md"))
+	manual = append(manual, must(os.ReadFile("../../docs/guides/checkpoints.md"))...)
+	blocks := strings.Split(string(manual), "```")
 	for i := 1; i < len(blocks); i += 2 {
 		if _, code, _ := strings.Cut(blocks[i], "\n"); strings.Contains(code, part) {
 			return code
@@ -144,8 +146,15 @@ func TestTheWorkerOfTheManualIsShortAndWorksOnASecuredCluster(t *testing.T) {
 }
 
 func TestTheOtherExampleOfTheManualPrintsWhatItSays(t *testing.T) {
+	printsWhatItSays(t, listing(t, "client.Watch"))
+}
+
+func TestTheExampleOfCheckpointsPrintsWhatItSays(t *testing.T) {
+	printsWhatItSays(t, listing(t, "checkpoint.Row"))
+}
+
+func printsWhatItSays(t *testing.T, source string) {
 	t.Parallel()
-	source := listing(t, "client.Watch")
 	want := ""
 	comment := regexp.MustCompile(`// prints: (.*\n)`)
 	for _, match := range comment.FindAllStringSubmatch(source, -1) {

@@ -62,6 +62,13 @@ defmodule PagesTest do
     run(blocks)
   end
 
+  test "the example of checkpoints works as printed" do
+    start_supervised!({Quorate, endpoints: Cluster.urls()})
+    blocks = for [_, "elixir", _] = block <- blocks("guides/checkpoints.md"), do: block
+    assert [_ | _] = blocks
+    run(blocks)
+  end
+
   test "the documented storage rejects every former leader, including fencing token 9 after 10" do
     [block] =
       for [_, _, "defmodule Storage" <> _ = block] <- blocks("clients/elixir.md"), do: block

@@ -27,3 +27,11 @@ class ExamplesTest(ClusterTest):
             for mode in ["cp", "ap"]:
                 self.assertEqual(self.client(mode).view().entries, [], page)
             self.assertEqual(set(codes), {0})
+
+    def test_the_example_of_checkpoints_continues_where_it_has_stopped(self):
+        text = (DOCS / "guides/checkpoints.md").read_text(encoding="utf-8")
+        text = re.sub(r"http://127.0.0.1:740\d", self.urls[0], text)
+        [program] = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+        for first in [0, 300]:
+            printed, errors = self.process(program, self.urls).communicate(timeout=SOON)
+            self.assertEqual(printed, f"imported the rows {first} to {first + 300}\n", errors)
