@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Union
+from typing import Any, Union
 
 from .encoding import encode, segment
 
@@ -72,10 +72,11 @@ class Entry:
 
     @classmethod
     def read_rows(cls, rows: Iterable[str]) -> list[Entry]:
-        """Parses entries from the tab-separated rows of a list or of a watch's state."""
+        """Parses entries from the tab-separated rows of a list or of a watch's state. All but
+        the first columns are left to `_LazyField`, because most are never read."""
         entries = []
         for row in rows:
-            flags, key, holder, token, revision, lease, _, millis, meta = row.split("\t")[:9]
+            flags, key, holder, rest = row.split("\t", 3)
             entry = object.__new__(cls)
             fields = entry.__dict__
             if flags[:1] == "n":
@@ -88,30 +89,9 @@ class Entry:
                 fields["member"] = holder
             else:
                 raise ValueError(f"a row has the flags {flags!r}")
-            fields["lease"] = lease or None
-            fields["token"] = int(token) if token.isdecimal() else token
-            fields["revision"] = revision or token
-            fields["meta_omitted"] = not meta
-            fields["_meta"] = meta
-            fields["_millis"] = millis
+            fields["_columns"] = rest
             entries.append(entry)
         return entries
-
-    # A type checker would otherwise accept every attribute.
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            """Parses `meta` or `since` of a row on its first use, because most are never read."""
-            if name == "since":
-                value = _format_time(int(self._millis))
-            elif name != "meta":
-                raise AttributeError(f"'Entry' object has no attribute {name!r}")
-            elif self.meta_omitted:
-                advice = "read it with client.whereis()" if self.name else "list it with meta=True"
-                raise MetaOmitted(f"the metadata of {self!r} was omitted: {advice}")
-            else:
-                value = {} if self._meta == "{}" else json.loads(self._meta)
-            return self.__dict__.setdefault(name, value)
 
     def __eq__(self, other: object) -> bool:
         return self._values() == other._values() if isinstance(other, Entry) else NotImplemented
@@ -124,6 +104,42 @@ class Entry:
     def __repr__(self) -> str:
         key, holder = (self.name, self.owner) if self.name else (self.group, self.member)
         return f"<Entry {key!r}: {holder!r}, token {self.token}>"
+
+
+class _LazyField:
+    """Parses a field of an `Entry` on its first use. Python asks only if the entry lacks it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, entry: Entry | None, _: type) -> object:
+        if entry is None:
+            return self
+
+        # `lease` is set last, because another thread may be reading the same entry.
+        fields = entry.__dict__
+        if "lease" not in fields:
+            token, revision, lease, _node, millis, meta = fields["_columns"].split("\t")[:6]
+            fields["token"] = read_token(token)
+            fields["revision"] = revision or token
+            fields["meta_omitted"] = not meta
+            fields["_meta"] = meta
+            fields["_millis"] = millis
+            fields["lease"] = lease or None
+
+        if self._name == "since":
+            fields["since"] = _format_time(int(fields["_millis"]))
+        elif self._name == "meta" and entry.meta_omitted:
+            advice = "read it with client.whereis()" if entry.name else "list it with meta=True"
+            raise MetaOmitted(f"the metadata of {entry!r} was omitted: {advice}")
+        elif self._name == "meta":
+            text = fields["_meta"]
+            fields.setdefault("meta", {} if text == "{}" else json.loads(text))
+        return fields[self._name]
+
+
+for _name in ("meta", "lease", "token", "since", "revision", "meta_omitted"):
+    setattr(Entry, _name, _LazyField(_name))
 
 
 def _format_time(millis: int) -> str:

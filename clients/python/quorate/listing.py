@@ -100,16 +100,17 @@ def download(client: Session, path: str, key: str, header: str) -> Steps[Listing
         reply = yield from client.call_steps(request, lambda begun: begun, left)
         server, body = reply.get()
 
-        data = bytearray()
-        counted = 0
+        parser = _Parser()
+        uncounted = 0
         try:
             # A server that falls silent leaves time for another one.
             while part := (yield from body.read_part(client.endpoints.attempt_deadline(deadline))):
-                data += part
-                if len(data) >= counted + PROGRESS_MIN:
-                    counted = len(data)
+                parser.feed(part)
+                uncounted += len(part)
+                if uncounted >= PROGRESS_MIN:
+                    uncounted = 0
                     deadline = time.monotonic() + client.timeout
-            return Listing(_parse(data.decode(), key, server.name), reply.health is Health.SURE)
+            return Listing(parser.finish(key, server.name), reply.health is Health.SURE)
         except TransportError as error:
             broken = error
         except UNREADABLE as error:
@@ -124,15 +125,35 @@ def download(client: Session, path: str, key: str, header: str) -> Steps[Listing
             raise error_without_response(request, broken, server.name)
 
 
-def _parse(text: str, key: str, server: str) -> list[Entry]:
-    if text.startswith("{"):
-        page = json.loads(text)
+class _Parser:
+    """Parses rows while the server is still sending, so that no step blocks an event loop long."""
+
+    def __init__(self) -> None:
+        self._entries: list[Entry] = []
+        #: An incomplete row, the empty line that ends the list, or all of a response in JSON.
+        self._rest = bytearray()
+
+    def feed(self, part: bytes) -> None:
+        self._rest += part
+        if self._rest.startswith(b"{"):
+            return
+
+        end = self._rest.rfind(b"\n")
+        if end > 0 and self._rest.startswith(b"\n", end - 1):
+            end -= 1
+        if end > 0:
+            # `splitlines` would also split at the Unicode separators that a field may contain.
+            self._entries += Entry.read_rows(self._rest[:end].decode().split("\n"))
+            del self._rest[: end + 1]
+
+    def finish(self, key: str, server: str) -> list[Entry]:
+        if self._rest == b"\n":
+            return self._entries
+        if self._entries or not self._rest.startswith(b"{"):
+            raise TransportError("connection_lost", "the list was cut off", is_sent=True)
+
+        page = json.loads(self._rest)
         if page["next"] is not None:
             title = "The server is too old to send a long list in one piece."
             raise NoAnswer("outdated", title, "Upgrade the servers to 0.8.0 or later.", server)
         return [Entry.read(entry) for entry in page[key]]
-
-    if text != "\n" and not text.endswith("\n\n"):
-        raise TransportError("connection_lost", "the list was cut off", is_sent=True)
-    # `splitlines` would also split at the Unicode separators that a field may contain.
-    return Entry.read_rows(text.split("\n")[:-2])

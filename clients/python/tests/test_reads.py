@@ -9,6 +9,8 @@ import quorate
 from harness import http
 from quorate import Join, Leave, Register
 from quorate.entries import name_path
+from quorate.listing import _Parser
+from quorate.transport.connection import TransportError
 from quorate.watches.lag import LagMeter
 
 from .servers import SOON, ClusterTest, Proxy, Server, WaitingTest, responds
@@ -30,6 +32,15 @@ class ListsTest(WaitingTest):
                 list(self.client(responds(200, cut)).names())
             client = self.client(responds(200, cut), responds(200, 2 * ROW + "\n"))
             self.assertEqual([entry.owner for entry in client.names()], ["b", "b"])
+
+    def test_rows_may_be_split_anywhere(self):
+        body = (2 * ROW + "\n").replace("b", "\u2028").encode()
+        for at in range(len(body)):
+            parser = _Parser()
+            parser.feed(body[:at])
+            self.assertRaises(TransportError, parser.finish, "names", "")
+            parser.feed(body[at:])
+            self.assertEqual([entry.owner for entry in parser.finish("names", "")], 2 * ["\u2028"])
 
     def test_a_page_of_an_old_server_counts_only_if_it_is_the_last(self):
         self.assertEqual(list(self.client(responds(200, '{"names":[],"next":null}')).names()), [])
