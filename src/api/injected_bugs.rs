@@ -81,6 +81,12 @@ pub enum InjectedBug {
     IgnoreEpochs,
     /// `cp` ignores the guards of writes, so that a deposed leader can still write.
     IgnoreGuards,
+    /// `cp` ignores the epoch of a guarded write, so that a holder's checkpoint can go back.
+    GuardsWithoutEpochs,
+    /// `cp` reads each page of a whole list from the newest table.
+    TornLists,
+    /// `cp` sends watchers an event for each command of a transaction without guards.
+    SplitTransactions,
     /// `cp` lists a member twice.
     DuplicateMember,
     /// A `cp` leader responds to keep-alives without confirming its leadership with a majority.

@@ -144,7 +144,7 @@ pub mod event {
 pub mod header {
     pub use crate::wire::header::{
         ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, HIDDEN, INCARNATION, LARGE_META, MODE, NODE, PEERS,
-        RESERVED, REVISION, STALENESS_MS, SURE, WAIT, parse_share,
+        RESERVED, REVISION, ROWS, STALENESS_MS, SURE, WAIT, WHOLE, parse_share,
     };
 }
 
@@ -175,6 +175,11 @@ pub mod path {
 /// Parses response bodies.
 pub mod read {
     pub use crate::wire::read::{outcome, problem, query_result, rejection};
+}
+
+/// Entries in a compact form, for long lists.
+pub mod rows {
+    pub use crate::wire::rows::{CONTENT_TYPE, RowDecoder, event, write};
 }
 
 /// Server-sent events.

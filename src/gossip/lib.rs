@@ -60,6 +60,7 @@ mod validate;
 mod window;
 
 // A node, its settings, and the inputs and outputs of a step.
+pub use crate::catch_up::{catch_up_ms_max, must_catch_up};
 pub use crate::clock::{HybridClock, Now};
 pub use crate::config::CoreConfig;
 pub use crate::core::Core;

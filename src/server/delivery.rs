@@ -26,6 +26,7 @@ use quorate_api::{
     Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX, Page,
     Query, QueryResult, Recipient, Reply, Token,
 };
+use quorate_table::Admission;
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval};
@@ -34,7 +35,7 @@ use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::net::identity::Purpose;
 use crate::net::rpc::{self, LateResponse, RpcClients};
 use crate::net::transport::PeerTransport;
-use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
+use crate::registry::{CommandFailure, OUTDATED_ADMISSION, QueryFailure, QueryOptions, Registry};
 
 /// Maximum number of messages queued for one peer. Further messages are dropped.
 const QUEUE_LEN_MAX: usize = 1_024;
@@ -123,11 +124,13 @@ impl MessageRouter {
         mode: Mode,
         name: Name,
         text: Arc<str>,
+        sender: Option<Admission>,
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         let query = Query::Whereis { name: name.clone(), token: None };
-        let reply =
-            self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
+        let options = QueryOptions::new(deadline, Consistency::default_of(mode));
+        let found = self.local.query(mode, query, sender, &options).await;
+        let reply = found.map_err(CommandFailure::NotApplied)?;
 
         let received = match reply.value {
             QueryResult::Entry(entry) => {
@@ -147,8 +150,10 @@ impl MessageRouter {
         mode: Mode,
         group: Group,
         text: Arc<str>,
+        sender: Option<Admission>,
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
+        let options = QueryOptions::new(deadline, Consistency::default_of(mode)).at_one_version();
         let mut after = None;
         let mut received = 0;
         let mut has_sent = false;
@@ -159,7 +164,8 @@ impl MessageRouter {
 
             let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
             let query = Query::Members { group: group.clone(), page, node: None };
-            let reply = self.local.query(mode, query, deadline).await.map_err(to_failure)?;
+            let reply =
+                self.local.query(mode, query, sender, &options).await.map_err(to_failure)?;
             let QueryResult::Entries { entries, next } = reply.value else {
                 return Err(to_failure(unexpected_result(&reply.value)));
             };
@@ -189,11 +195,14 @@ impl Messaging for MessageRouter {
         mode: Mode,
         to: Recipient,
         text: Arc<str>,
+        sender: Option<Admission>,
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         match to {
-            Recipient::Name(name) => self.send_to_name(mode, name, text, deadline).await,
-            Recipient::Group(group) => self.send_to_group(mode, group, text, deadline).await,
+            Recipient::Name(name) => self.send_to_name(mode, name, text, sender, deadline).await,
+            Recipient::Group(group) => {
+                self.send_to_group(mode, group, text, sender, deadline).await
+            }
         }
     }
 
@@ -228,10 +237,15 @@ impl LocalDelivery {
         &self,
         mode: Mode,
         query: Query,
-        deadline: Instant,
+        sender: Option<Admission>,
+        options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, FailureReason> {
-        let options = QueryOptions::new(deadline, Consistency::default_of(mode));
-        self.registry(mode).query(query, &options).await.map_err(|QueryFailure(reason)| reason)
+        let registry = self.registry(mode);
+        let reply = registry.query(query, options).await.map_err(|QueryFailure(reason)| reason)?;
+        if sender.is_some_and(|admission| !registry.upholds(&admission)) {
+            return Err(OUTDATED_ADMISSION);
+        }
+        Ok(reply)
     }
 
     /// Delivers a message that a peer has forwarded, and returns the encoded number of inboxes that

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use quorate_api::{InboxMessage, Mode, Recipient, Reply};
+use quorate_table::Admission;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -43,6 +44,7 @@ pub trait Messaging: Send + Sync + 'static {
         mode: Mode,
         to: Recipient,
         text: Arc<str>,
+        sender: Option<Admission>,
         deadline: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure>;
 

@@ -16,7 +16,9 @@
 //! | [`CommandFailure::NotApplied`]    | not the leader         | no              |
 //! | [`CommandFailure::Unknown`]       | timed out in the log   | perhaps         |
 
-use std::sync::Arc;
+use std::any::Any;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,9 +27,9 @@ pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
     LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX, Position,
-    Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Provenance, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
-use quorate_table::ActionOptions;
+use quorate_table::{ActionOptions, Admission, Table};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -134,6 +136,12 @@ pub trait Registry: Send + Sync + 'static {
         _wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         None
+    }
+
+    /// `cp`: returns false if the table has newer credentials than those that have admitted a
+    /// request, and they differ for its client (protocol T17).
+    fn upholds(&self, _: &Admission) -> bool {
+        true
     }
 
     /// Returns whether this node knows that `holder` has lost the entry that it got with this
@@ -271,6 +279,8 @@ pub struct CommandOptions {
     pub by: Option<CredentialName>,
     /// `cp`: the client's own credential, which the history of a name records (protocol C23).
     pub author: Option<CredentialName>,
+    /// `cp`: the grounds that the leader checks again. `None` for a server's own command.
+    pub admission: Option<Admission>,
     /// `cp`: the epoch that orders the command after its client's abandoned attempts (protocol C6).
     pub epoch: Option<LeaseEpoch>,
     /// `cp`: the guards without which nothing is applied (protocol C22).
@@ -289,6 +299,7 @@ impl CommandOptions {
             reserves: true,
             by: None,
             author: None,
+            admission: None,
             epoch: None,
             guards: None,
             action: ActionOptions::default(),
@@ -310,6 +321,23 @@ pub struct QueryOptions {
     pub include_hidden: bool,
     /// `cp`: whether to return large metadata. By default, only lookups do.
     pub large_meta: Option<bool>,
+    /// `cp`: if set, all queries with these options read the version that the first one has read.
+    pub version: Option<Arc<OnceLock<PinnedVersion>>>,
+}
+
+/// A version of the `cp` table that stays in memory for the pages of a list (protocol C25).
+pub struct PinnedVersion {
+    pub table: Table,
+    pub provenance: Provenance,
+    /// Measures the memory that the version keeps alive, for as long as `_pin` exists.
+    pub backlog: StreamBacklog,
+    pub _pin: Arc<dyn Any + Send + Sync>,
+}
+
+impl fmt::Debug for PinnedVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "revision {}", self.table.revision())
+    }
 }
 
 impl QueryOptions {
@@ -322,9 +350,19 @@ impl QueryOptions {
             min_revision: None,
             include_hidden: false,
             large_meta: None,
+            version: None,
         }
     }
+
+    /// Returns options with which all queries read the same version of the table.
+    pub fn at_one_version(&self) -> Self {
+        Self { version: Some(self.version.clone().unwrap_or_default()), ..self.clone() }
+    }
 }
+
+/// The failure of a request whose access token has changed since a server admitted it. The client
+/// tries again, and then gets the verdict of the new credentials (protocol T17).
+pub const OUTDATED_ADMISSION: FailureReason = FailureReason::Starting;
 
 /// A command that failed without returning an outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]

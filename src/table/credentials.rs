@@ -5,11 +5,13 @@
 //! those that build the credentials from nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use quorate_api::{CredentialName, Permissions, UnixMillis};
 use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
 
 /// The bytes of a hash that make up the id of its access token.
 pub const TOKEN_ID_LEN: usize = 6;
@@ -29,6 +31,12 @@ impl Rights {
     /// Returns a credential without any permission.
     pub fn none(name: CredentialName) -> Self {
         Self::new(name, Permissions::default())
+    }
+
+    /// Returns a hash by which two servers compare a credential.
+    pub fn digest(&self) -> u64 {
+        let json = serde_json::to_vec(&(&self.name, &self.permissions)).expect("it is plain data");
+        u64::from_be_bytes(*TokenHash::of(&json).0.first_chunk().expect("a hash has 32 bytes"))
     }
 }
 
@@ -52,8 +60,30 @@ impl TokenHash {
 
     /// Returns the id by which an operator refers to the access token.
     pub fn id(self) -> String {
-        HEXLOWER.encode(&self.0[..TOKEN_ID_LEN])
+        HEXLOWER.encode(&self.id_bytes())
     }
+
+    pub fn id_bytes(self) -> [u8; TOKEN_ID_LEN] {
+        *self.0.first_chunk().expect("a hash has 32 bytes")
+    }
+
+    /// Returns all hashes that have this id.
+    fn with_id(id: [u8; TOKEN_ID_LEN]) -> RangeInclusive<Self> {
+        let padded = |byte| Self(std::array::from_fn(|at| id.get(at).copied().unwrap_or(byte)));
+        padded(u8::MIN)..=padded(u8::MAX)
+    }
+}
+
+/// The grounds on which a server has admitted a request. Its copy of the credentials may be old, so
+/// the quorum checks them again (protocol T17). The encoding with postcard is frozen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    /// The generation of the server's copy.
+    pub generation: u64,
+    /// The id of the access token, or `None` if the server has required none.
+    pub token: Option<[u8; TOKEN_ID_LEN]>,
+    /// The [digest](Rights::digest) of the token's rights, unless it is from the server's own file.
+    pub rights: Option<u64>,
 }
 
 /// The credentials of a cluster (protocol T16).
@@ -120,8 +150,67 @@ impl ClusterCredentials {
             .chain(tokens.map(|(hash, token)| CredentialEdit::Issue(*hash, token.clone())))
     }
 
+    /// Returns whether these credentials would admit a request on the same terms, or are no newer
+    /// than those that have admitted it.
+    pub fn uphold(&self, admission: &Admission) -> bool {
+        if self.generation <= admission.generation {
+            return true;
+        }
+
+        let Some(hashes) = admission.token.map(TokenHash::with_id) else { return false };
+        match admission.rights {
+            Some(digest) => self.tokens.range(hashes).any(|(_, token)| {
+                self.rights.get(&token.name).is_some_and(|rights| rights.digest() == digest)
+            }),
+            None => self.revoked.range(hashes).next().is_none(),
+        }
+    }
+
     /// Returns whether the cluster decides about this access token, so that no file does.
     pub fn knows(&self, hash: &TokenHash) -> bool {
         self.tokens.contains_key(hash) || self.revoked.contains(hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn t17_only_a_change_of_its_own_terms_rejects_an_admitted_request() {
+        let name: CredentialName = "team".parse().unwrap();
+        let rights = Arc::new(Rights::none(name.clone()));
+        let admin = Permissions { admin: true, ..Permissions::default() };
+        let [hash, in_file, other] = [b"a", b"b", b"c"].map(|token| TokenHash::of(token));
+        let token = IssuedToken { name: name.clone(), created_at: UnixMillis(0), expires_at: None };
+
+        let mut before = ClusterCredentials { generation: 1, ..ClusterCredentials::default() };
+        before.apply(CredentialEdit::Define(rights.clone()));
+        before.apply(CredentialEdit::Issue(hash, token.clone()));
+        let admissions = [
+            Admission {
+                generation: 1,
+                token: Some(hash.id_bytes()),
+                rights: Some(rights.digest()),
+            },
+            Admission { generation: 1, token: Some(in_file.id_bytes()), rights: None },
+            Admission::default(),
+        ];
+
+        for (edit, expected) in [
+            (CredentialEdit::Issue(other, token), [true, true, false]),
+            (CredentialEdit::Revoke(other), [true, true, false]),
+            (CredentialEdit::Revoke(hash), [false, true, false]),
+            (CredentialEdit::Discard(hash), [false, true, false]),
+            (CredentialEdit::Revoke(in_file), [true, false, false]),
+            (CredentialEdit::Define(Arc::new(Rights::new(name, admin))), [false, true, false]),
+        ] {
+            let mut after = ClusterCredentials { generation: 2, ..before.clone() };
+            after.apply(edit.clone());
+            assert_eq!(admissions.map(|it| after.uphold(&it)), expected, "{edit:?}");
+        }
+
+        // A table that is replaying its log knows less than the copy that has admitted a request.
+        assert!(admissions.iter().all(|it| ClusterCredentials::default().uphold(it)));
     }
 }

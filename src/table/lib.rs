@@ -25,7 +25,7 @@ pub use crate::command::{
     LINGER_TICK_MS, LogCommand, VERSION_MAX, Write,
 };
 pub use crate::credentials::{
-    ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,
+    Admission, ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,
 };
 pub use crate::formats::Damage;
 pub use crate::formats::pieces::PIECE_LEN_MAX;

@@ -43,7 +43,7 @@ pub enum WatchEvent {
     State(Vec<Entry>),
     /// The initial state is complete.
     Synced,
-    /// The changes of one revision. Watchers whose filters match the whole set share it.
+    /// The changes of one revision or transaction. Watchers that want the whole set share it.
     Change(Arc<ChangeSet>),
     /// All changes up to the position have been sent. In `cp`, `quorum` says whether this node can
     /// reach a majority.
@@ -63,13 +63,13 @@ pub enum WatchEvent {
     Overflow,
 }
 
-/// All changes made at one revision.
+/// All changes of one revision. A watcher gets those of a transaction as one set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
-    /// In `cp`, consecutive change sets have consecutive revisions. In `ap`, this is the id of the
-    /// operation that caused the changes. Some `ap` changes have no single operation, for example
-    /// those that result from copying a peer's state. Their revision stands for all operations that
-    /// the node had applied at the time.
+    /// In `cp`, the revision after the last change. In `ap`, the id of the operation that caused
+    /// the changes. Some `ap` changes have no single operation, for example those that result from
+    /// copying a peer's state. Their revision stands for all operations that the node had applied
+    /// at the time.
     pub revision: Revision,
     /// The changes, in the order in which to apply them.
     pub changes: Vec<Change>,

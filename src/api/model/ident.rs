@@ -278,12 +278,12 @@ impl Meta {
         Self(None)
     }
 
-    /// Returns the placeholder for large metadata, which reads as the empty object.
+    /// Returns the placeholder for metadata that a response has left out.
     pub fn omitted() -> Self {
         Self(Some(Arc::default()))
     }
 
-    /// Returns whether this only stands for large metadata, which a lookup of the name returns.
+    /// Returns whether this only stands for metadata that a lookup of the entry returns.
     pub fn is_omitted(&self) -> bool {
         self.0.as_deref() == Some("")
     }
@@ -327,8 +327,12 @@ impl Meta {
     /// Deserializes the metadata into a type of your choice.
     ///
     /// # Errors
-    /// Fails if the metadata does not match `T`. Any client may have written it.
+    /// Fails if the metadata is [omitted](Self::is_omitted), or does not match `T`. Any client may
+    /// have written it.
     pub fn decode<'a, T: Deserialize<'a>>(&'a self) -> serde_json::Result<T> {
+        if self.is_omitted() {
+            return Err(serde::de::Error::custom("the metadata is omitted: look the entry up"));
+        }
         serde_json::from_str(self.as_str())
     }
 
@@ -338,14 +342,21 @@ impl Meta {
         if text == Self::EMPTY { Self::empty() } else { Self(Some(text.into())) }
     }
 
-    /// Returns the object as compact JSON.
+    /// Returns the object as compact JSON. [Omitted](Self::is_omitted) metadata is the JSON
+    /// string `"omitted"`, so that nobody takes it for an empty object, or writes one back.
     pub fn as_str(&self) -> &str {
+        if self.is_omitted() { r#""omitted""# } else { self.or_empty() }
+    }
+
+    /// Returns the text for a format that marks omitted metadata by a separate flag.
+    #[doc(hidden)]
+    pub fn or_empty(&self) -> &str {
         self.0.as_deref().filter(|text| !text.is_empty()).unwrap_or(Self::EMPTY)
     }
 
     /// Returns the size in bytes that counts towards the limits of pages, queues and histories.
     pub fn size(&self) -> usize {
-        self.as_str().len()
+        self.or_empty().len()
     }
 }
 
@@ -368,7 +379,7 @@ impl PartialEq for Meta {
 
 impl Ord for Meta {
     fn cmp(&self, other: &Self) -> Ordering {
-        (self.as_str(), self.is_omitted()).cmp(&(other.as_str(), other.is_omitted()))
+        self.as_str().cmp(other.as_str())
     }
 }
 

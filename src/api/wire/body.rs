@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::DecodeError;
-use super::json::{NumberText, is_false, raw, rfc3339};
+use super::json::{NumberText, is_false, rfc3339};
 use crate::model::entry::{Entry, Holder, UnixMillis};
 use crate::model::ident::{Meta, Mode};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner};
@@ -52,8 +52,8 @@ pub struct EntryBody<'a> {
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
-    /// True if `meta` is `{}` in place of metadata that only a lookup returns: above 16 KiB, or
-    /// beyond 1 MiB in the response to a batch.
+    /// True if `meta` is `{}` in place of metadata that only a lookup returns: above 16 KiB,
+    /// beyond 1 MiB in the response to a batch, or in a list with `meta=false`.
     #[serde(default, skip_serializing_if = "is_false")]
     pub meta_omitted: bool,
     /// The lease that the entry is bound to. The entry is deleted when the lease expires or is
@@ -115,7 +115,7 @@ impl<'a> EntryBody<'a> {
             owner: None,
             group: None,
             member: None,
-            meta: raw(&entry.meta),
+            meta: serde_json::from_str(entry.meta.or_empty()).expect("metadata is JSON"),
             meta_omitted: entry.meta.is_omitted(),
             lease: entry.lease.as_ref().map(|lease| lease.as_str().into()),
             token: (&entry.token).into(),

@@ -39,6 +39,12 @@ pub enum DecodeError {
     /// A message has both a name and a group, or neither.
     #[error("a message must be addressed to exactly one name or group")]
     NoRecipient,
+    /// A row of a list lacks a column, or has an invalid one.
+    #[error("a row of the list is malformed")]
+    Row,
+    /// A list of rows lacks its end mark.
+    #[error("the list was cut off")]
+    CutOff,
     /// A change in a watch has an unknown kind or reason, or lacks a field. The string says which.
     #[error("unknown kind of change: {0}")]
     Change(String),

@@ -12,6 +12,7 @@
 //! | `event:` | `data:` |
 //! |---|---|
 //! | `state` | [`StateBody`] |
+//! | `rows` | the same in [`rows`], one line for each entry |
 //! | `change` | [`ChangesBody`] |
 //! | `heartbeat` | [`HeartbeatBody`], with which a client measures how far it lags |
 //! | all others | [`PositionBody`] |
@@ -29,18 +30,18 @@ use super::body::{self, EntryBody};
 use super::cluster::ConflictBody;
 use super::error::DecodeError;
 use super::json::{NumberText, bytes};
-use super::sse;
+use super::{rows, sse};
 use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
 use crate::model::history::{EndCause, EndKind};
 use crate::model::ident::Mode;
 use crate::model::token::Position;
 
-/// `event: change`: all changes made at one revision.
+/// `event: change`: all changes of one revision, or of one transaction.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangesBody<'a> {
-    /// The revision of the changes. In `ap` it is opaque, and several events may share it.
+    /// The revision after the changes. In `ap` it is opaque, and several events may share it.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
     /// The changes that match the watch, in the order in which to apply them.
@@ -273,6 +274,10 @@ pub fn read_message(
         "state" => {
             let StateBody { entries } = serde_json::from_str(data)?;
             WatchEvent::State(body::entries(mode, &entries)?)
+        }
+        rows::EVENT => {
+            let entries = data.split('\n').map(|row| rows::read_row(mode, row));
+            WatchEvent::State(entries.collect::<Result<_, _>>()?)
         }
         "change" => {
             let ChangesBody { revision, changes } = serde_json::from_str(data)?;

@@ -36,6 +36,11 @@ pub const HEARTBEATS: &str = "quorate-heartbeats";
 pub const HIDDEN: &str = "quorate-hidden";
 /// `cp`, in a query: whether to return large metadata. By default, only lookups do.
 pub const LARGE_META: &str = "quorate-large-meta";
+/// In the request of a list: `true` asks for all pages in one response, from one revision in `cp`.
+pub const WHOLE: &str = "quorate-whole";
+/// In the request of a list of entries or of a watch: `true` asks for the whole list, or for the
+/// state, in [rows](crate::rows).
+pub const ROWS: &str = "quorate-rows";
 
 /// Parses the value of [`PEERS`] or [`ACKS`], such as `1/2`, into `(part, total)`.
 pub fn parse_share(text: &str) -> Option<(usize, usize)> {

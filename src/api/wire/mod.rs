@@ -20,6 +20,7 @@
 //! - [`lookup`]: the lookup of several names
 //! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
+//! - [`rows`]: entries in a compact form, for long lists
 //! - [`sse`]: server-sent events
 //! - [`path`], [`header`], [`host`]: percent-encoding, header names, host names
 //!
@@ -55,6 +56,7 @@ pub mod message;
 pub mod outcome;
 pub mod path;
 pub mod read;
+pub mod rows;
 pub mod sse;
 pub mod status;
 pub mod usage;

@@ -5,6 +5,7 @@ use quorate_api::{Action, Condition, Entry, Holder, LeaseId, NodeId, Outcome};
 use test_kit::text;
 
 use super::cluster::{LinkSpeed, SimConfig, TestCluster, granted, unregister};
+use crate::catch_up::{catch_up_ms_max, must_catch_up};
 
 const UP: &str = r#"{"state":"up"}"#;
 const DRAINING: &str = r#"{"state":"draining"}"#;
@@ -41,7 +42,7 @@ fn cluster_after(actions: &[Action]) -> TestCluster {
 
 /// Executes a command as a server does: after the operations in flight, if the core asks for that.
 fn request(cluster: &mut TestCluster, node: NodeId, action: &Action) -> Outcome {
-    if cluster.nodes[&node].must_catch_up(action) {
+    if must_catch_up(&cluster.nodes[&node], action) {
         cluster.run(50);
     }
     cluster.execute(node, action.clone())
@@ -114,7 +115,7 @@ fn a17_two_commands_have_the_same_result_through_two_nodes_as_through_one() {
 fn a17_new_entries_releases_and_registrations_of_a_taken_name_stay_local() {
     let mut cluster = cluster_after(&[]);
     let stays_local = |cluster: &TestCluster, action: Action| {
-        assert!(!cluster.nodes[&2].must_catch_up(&action), "{action:?}");
+        assert!(!must_catch_up(&cluster.nodes[&2], &action), "{action:?}");
     };
 
     stays_local(&cluster, create("c", 60_000));
@@ -141,7 +142,7 @@ fn a17_a_command_stops_waiting_well_before_its_timeout_and_the_expiry_of_its_lea
     cluster.execute(1, create("short", 1_000));
 
     let wait_ms = |lease, timeout_ms| {
-        cluster.nodes[&1].catch_up_ms_max(&[leave(), join(UP, Some(lease))], timeout_ms)
+        catch_up_ms_max(&cluster.nodes[&1], &[leave(), join(UP, Some(lease))], timeout_ms)
     };
     assert!((1_500..1_600).contains(&wait_ms("a", 10_000)), "three round trips and 300 ms");
     assert_eq!(wait_ms("a", 2_000), 1_000);

@@ -51,9 +51,23 @@ pub struct Feed<E> {
 pub struct FeedEvent<E> {
     pub number: u64,
     pub content: Arc<E>,
+    /// Set if the event belongs to the same transaction as the event before it.
+    pub continuation: Option<Continuation>,
+    /// True if a later event of the same transaction has the changes of this one.
+    pub is_deferred: bool,
     appended_at: Instant,
     /// Empty until a reader sends the whole event, so that writers never pay for encoding.
     encoded: OnceLock<Arc<EncodedMessage>>,
+}
+
+/// The place of an event in a transaction. The last event of a transaction has all of its changes,
+/// and the others are empty, so that a reader gets all changes or none (protocol C25).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Continuation {
+    /// The number of the transaction's last event.
+    pub last: u64,
+    /// The number of changes that the transaction has made before this event's revision.
+    pub earlier_changes: usize,
 }
 
 /// An event in the ring, with the weight that dropping it frees.
@@ -140,6 +154,23 @@ impl Feed<ChangeSet> {
     /// Creates an empty history for a registry, limited to `len_max` events and `bytes_max` bytes.
     pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
         Self::with_weight_limit(1, len_max, bytes_max, event_size)
+    }
+
+    /// Appends the change sets of a transaction, which has one for each of its revisions.
+    pub fn append_transaction(&self, sets: impl ExactSizeIterator<Item = ChangeSet>) {
+        let appended_at = Instant::now();
+        let mut ring = self.ring();
+        let first = ring.next();
+        let last = first + sets.len() as u64 - 1;
+
+        let mut changes = Vec::new();
+        for (number, mut set) in (first..).zip(sets) {
+            let continuation =
+                (number != first).then_some(Continuation { last, earlier_changes: changes.len() });
+            changes.append(&mut set.changes);
+            set.changes = if number == last { std::mem::take(&mut changes) } else { Vec::new() };
+            ring.push(set, continuation, number != last, appended_at);
+        }
     }
 
     /// Makes appended events visible, and wakes the readers that want them. A writer calls this
@@ -243,7 +274,7 @@ impl<E> Feed<E> {
         self.readers.lock().expect("no panic while held")
     }
 
-    /// Appends events. ReaderIndex see them after [`publish`](Self::publish).
+    /// Appends events. Readers see them after [`publish`](Self::publish).
     pub fn append(&self, events: impl IntoIterator<Item = E>) {
         self.append_at(events, Instant::now());
     }
@@ -252,15 +283,7 @@ impl<E> Feed<E> {
     pub fn append_at(&self, events: impl IntoIterator<Item = E>, appended_at: Instant) {
         let mut ring = self.ring();
         for event in events {
-            let weight = (ring.weigh)(&event);
-            ring.weight += weight;
-            ring.appended_weight += weight as u64;
-
-            let content = Arc::new(event);
-            let event =
-                FeedEvent { number: ring.next(), content, appended_at, encoded: OnceLock::new() };
-            ring.events.push_back(RingSlot { event: Arc::new(event), weight });
-            ring.trim();
+            ring.push(event, None, false, appended_at);
         }
     }
 
@@ -347,6 +370,11 @@ impl<E> Feed<E> {
         Ok(events.into_iter().map(|event| event.content.clone()).collect())
     }
 
+    /// Returns the event with this number, or `None` if that is the next one to be appended.
+    pub fn get(&self, number: u64) -> Result<Option<Arc<FeedEvent<E>>>, Gone> {
+        Ok(self.read_within(number, 1, usize::MAX)?.pop())
+    }
+
     /// Returns up to `max` events within a weight limit. The first event is always included.
     fn read_within(
         &self,
@@ -385,7 +413,7 @@ impl<E> Feed<E> {
     }
 }
 
-/// A record that a watch holds a copy of the state, from which it sends the initial entries.
+/// A record that a watch or a list holds a copy of the state, from which it sends entries.
 ///
 /// The copy shares its entries with the live state, so it costs nothing at first. But each entry
 /// that a later event replaces stays in memory for the copy's sake. The weight of the events since
@@ -418,6 +446,29 @@ impl<E> Ring<E> {
     /// Returns the number that the next appended event gets.
     fn next(&self) -> u64 {
         self.first + self.events.len() as u64
+    }
+
+    fn push(
+        &mut self,
+        content: E,
+        continuation: Option<Continuation>,
+        is_deferred: bool,
+        appended_at: Instant,
+    ) {
+        let weight = (self.weigh)(&content);
+        self.weight += weight;
+        self.appended_weight += weight as u64;
+
+        let event = FeedEvent {
+            number: self.next(),
+            content: Arc::new(content),
+            continuation,
+            is_deferred,
+            appended_at,
+            encoded: OnceLock::new(),
+        };
+        self.events.push_back(RingSlot { event: Arc::new(event), weight });
+        self.trim();
     }
 
     /// Drops the oldest events until the ring is within its limits.

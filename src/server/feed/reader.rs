@@ -261,6 +261,23 @@ impl Reader {
         Some(WatchItem::Shared(encoded.clone()))
     }
 
+    /// Works like [`select`](Self::select), but leaves out the first changes of the event.
+    pub fn select_after(
+        &self,
+        event: &FeedEvent<ChangeSet>,
+        skipped: usize,
+        position: Position,
+    ) -> Option<WatchItem> {
+        let ChangeSet { revision, changes } = &*event.content;
+        let rest = ChangeSet { revision: revision.clone(), changes: changes[skipped..].to_vec() };
+        let event = WatchEvent::Change(self.filter.apply(&Arc::new(rest))?);
+        Some(WatchItem::Own(WatchMessage { event, position: Some(position) }))
+    }
+
+    pub fn feed(&self) -> &Feed<ChangeSet> {
+        &self.feed
+    }
+
     /// Waits until there may be a new event. This method is cancel-safe.
     pub async fn changed(&mut self) {
         // Events accumulate during the pause, and are sent in one write. A pause that is over needs

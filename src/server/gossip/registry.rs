@@ -31,7 +31,10 @@ use quorate_api::{
     META_LEN_MAX, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
     Token, WatchRequest,
 };
-use quorate_gossip::{Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector};
+use quorate_gossip::{
+    Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector, catch_up_ms_max,
+    must_catch_up,
+};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -398,7 +401,7 @@ impl GossipRegistry {
         let (peers, wait_ms) = {
             let core = self.runtime.read_core();
             let peers = core.contacts().peers_in_reach().len();
-            (peers, core.catch_up_ms_max(actions, time_left_ms(deadline)))
+            (peers, catch_up_ms_max(&core, actions, time_left_ms(deadline)))
         };
 
         // Availability comes first, so the commands are executed even if a peer is silent.
@@ -431,7 +434,7 @@ impl GossipRegistry {
         work: impl FnOnce(&mut Core, Now) -> T,
     ) -> Result<Option<T>, CommandFailure> {
         self.step_if_admitted(actions, options, |core, now| {
-            if !has_caught_up && actions.iter().any(|action| core.must_catch_up(action)) {
+            if !has_caught_up && actions.iter().any(|action| must_catch_up(core, action)) {
                 return None;
             }
             Some(work(core, now))

@@ -81,6 +81,10 @@ impl HttpRequest {
         deadline: Instant,
         work: impl Future<Output = T>,
     ) -> Result<T, RequestError> {
+        if page_if_long(&mut list.clone()).is_none() {
+            return Ok(work.await);
+        }
+
         // The length matters only if there is a queue to bypass.
         let has_queue = self.turns().is_some_and(|turns| turns.has_waiters(WorkClass::Bulk));
         if has_queue && self.is_short_list(list.clone(), deadline).await {
@@ -114,7 +118,7 @@ impl HttpRequest {
 
 /// Returns the page of a query that asks for more than [`SHORT_LIST_LEN`] items. The page is
 /// mutable so that the caller can shorten it.
-pub(super) fn page_if_long(query: &mut Query) -> Option<&mut Page> {
+fn page_if_long(query: &mut Query) -> Option<&mut Page> {
     match query {
         Query::Names { page }
         | Query::Members { page, .. }

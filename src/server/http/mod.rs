@@ -15,7 +15,7 @@
 //! - Routing: [`mod@router`], [`route`], [`params`], [`endpoint`], [`openapi`]
 //! - Checks before a handler: [`origins`], [`cluster_id`], [`auth`]
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
-//! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`]
+//! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`], [`lists`]
 //! - The handlers of all routes: [`handlers`]
 
 mod auth;
@@ -25,6 +25,7 @@ mod cluster_id;
 mod endpoint;
 mod handlers;
 mod heartbeats;
+mod lists;
 mod middleware;
 mod openapi;
 mod origins;

@@ -412,6 +412,7 @@ impl<'q> Params<'q> {
             min_revision: self.position(&MIN_REVISION)?,
             include_hidden: self.include_hidden()?,
             large_meta: None,
+            version: None,
         })
     }
 

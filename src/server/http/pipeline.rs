@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! command:  read_command -> Action -> execute (or put_entry)
-//! query:    read_query   -> Query  -> query
+//! query:    read_query   -> Query  -> query (or list)
 //! ```
 //!
 //! Reading a command may have to wait. Each *tenant* (a credential, or else a client address) may
@@ -19,7 +19,6 @@ use axum::body::Bytes;
 use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Meta, Mode, Query, Revision};
 
-use super::bulk::page_if_long;
 use super::handlers::leases::check_ttl;
 use super::params::{self, EPOCH, GROUP, HIDDEN, LARGE_META, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
@@ -249,24 +248,9 @@ impl HttpRequest {
         Err(params::invalid_value(param, &revision.to_string(), reason))
     }
 
-    /// Executes a query, and returns the response.
-    pub async fn query(&self, mut query: Query, options: &QueryOptions) -> HandlerResult {
-        // The response to a list of members names the group, but the result does not contain it.
-        let group = match &query {
-            Query::Members { group, .. } => Some(group.clone()),
-            _ => None,
-        };
-
-        // A list that may be long must not delay the client's other requests (protocol M6).
-        let read = |query| self.service().query(self.caller(), self.mode, query, options);
-        let may_be_long = page_if_long(&mut query).is_some();
-        let result = if may_be_long {
-            // Boxed, so that the future of a lookup does not grow.
-            Box::pin(self.run_list_query(&query, options.deadline, read(query.clone()))).await?
-        } else {
-            read(query).await
-        };
-
-        Ok(self.query_response(group.as_ref(), result?))
+    /// Executes a lookup, and returns the response.
+    pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
+        let result = self.service().query(self.caller(), self.mode, query, options).await?;
+        Ok(self.query_response(result))
     }
 }

@@ -175,6 +175,11 @@ impl HttpRequest {
         &self.admitted.endpoint.context
     }
 
+    /// Returns the context for a stream, which outlives its request.
+    pub fn shared_context(&self) -> Arc<ApiContext> {
+        self.admitted.endpoint.context.clone()
+    }
+
     pub fn service(&self) -> &Service {
         &self.context().state.service
     }

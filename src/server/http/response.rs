@@ -37,6 +37,9 @@ const RESERVED: HeaderName = HeaderName::from_static(header::RESERVED);
 const INCARNATION: HeaderName = HeaderName::from_static(header::INCARNATION);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 
+const ACCESS_CHANGED: &str =
+    "this server is starting, or the access token has just been revoked or changed: try again";
+
 /// The initial size of the buffer for a JSON body, in bytes. A longer body grows the buffer.
 const JSON_CAPACITY: usize = 1_024;
 
@@ -167,28 +170,15 @@ impl HttpRequest {
         }
     }
 
-    /// Returns the response to a query. `group` is set if the query lists the members of a group.
+    /// Returns the response to a lookup, or to a list that has failed or was rejected.
     pub fn query_response(
         &self,
-        group: Option<&Group>,
         result: Result<Reply<QueryResult>, QueryFailure>,
     ) -> Response<Body> {
-        self.query_response_with(result, |value, revision| match (value, group) {
-            (QueryResult::Entry(entry), _) => entry_response(200, entry, write::entry(entry, None)),
-            (QueryResult::Entries { entries, next }, Some(group)) => {
-                json(200, write::members(group, entries, next.as_deref(), revision))
-            }
-            (QueryResult::Entries { entries, next }, None) => {
-                json(200, write::names(entries, next.as_deref(), revision))
-            }
-            (QueryResult::Groups { groups, next }, _) => {
-                json(200, write::groups(groups, next.as_deref(), revision))
-            }
-            (QueryResult::Lease(status), _) => json(200, lease::status(status, revision)),
-            (QueryResult::Leases { leases, next }, _) => {
-                json(200, lease::list(leases, next.as_deref(), revision))
-            }
-            (QueryResult::Rejected(rejection), _) => self.rejection_response(rejection, None),
+        self.query_response_with(result, |value, revision| match value {
+            QueryResult::Entry(entry) => entry_response(200, entry, write::entry(entry, None)),
+            QueryResult::Rejected(rejection) => self.rejection_response(rejection, None),
+            list => json(200, list_body(list, None, revision)),
         })
     }
 
@@ -206,7 +196,7 @@ impl HttpRequest {
 
     /// Makes the response to a success or a rejection with `build`, and adds the reply's revision
     /// and provenance as headers.
-    fn reply_response<T>(
+    pub fn reply_response<T>(
         &self,
         reply: &Reply<T>,
         build: impl FnOnce(&T, &Revision) -> Response<Body>,
@@ -259,6 +249,9 @@ impl HttpRequest {
             FailureReason::Full => detail = self.service().explain_full(self.mode),
             FailureReason::NoQuorum if self.mode == Mode::Ap && outcome.is_some() => {
                 detail = Some("this server has the write, but fewer than w servers do".into());
+            }
+            FailureReason::Starting if self.service().requires_tokens() => {
+                detail = Some(ACCESS_CHANGED.into());
             }
             FailureReason::NoLeader
             | FailureReason::NoQuorum
@@ -317,6 +310,24 @@ pub(super) fn node_failure_response(reason: &FailureReason) -> Response<Body> {
         retryable: true,
         ..Problem::of(code, None)
     })
+}
+
+/// Writes one page of a list. `group` is set for a list of members.
+pub(super) fn list_body(page: &QueryResult, group: Option<&Group>, revision: &Revision) -> Vec<u8> {
+    match (page, group) {
+        (QueryResult::Entries { entries, next }, Some(group)) => {
+            write::members(group, entries, next.as_deref(), revision)
+        }
+        (QueryResult::Entries { entries, next }, None) => {
+            write::names(entries, next.as_deref(), revision)
+        }
+        (QueryResult::Groups { groups, next }, _) => {
+            write::groups(groups, next.as_deref(), revision)
+        }
+        (QueryResult::Lease(status), _) => lease::status(status, revision),
+        (QueryResult::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
+        (QueryResult::Entry(_) | QueryResult::Rejected(_), _) => unreachable!("a list was read"),
+    }
 }
 
 /// Returns an entry with its revision as the ETag.

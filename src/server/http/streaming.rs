@@ -1,5 +1,5 @@
-//! Responses that are sent piece by piece: server-sent events (for watches and inboxes), and
-//! backups.
+//! Responses that are sent piece by piece: server-sent events (for watches and inboxes), long
+//! lists, and backups.
 //!
 //! An event stream may stay open for days, and be silent for most of that time. Only a write shows
 //! whether its reader is still there, so a silent stream sends a *comment*, which readers ignore:

@@ -1,5 +1,5 @@
-//! Limits and counts the open streams (watches, inboxes and waits for a name), and ends them when
-//! the server stops.
+//! Limits and counts the open streams (watches, inboxes, long lists and waits for a name), and
+//! ends them when the server stops.
 //!
 //! A stream may stay open indefinitely, so the limit on concurrent requests does not cover it. Its
 //! handler acquires a [`StreamPermit`] instead, which the stream holds until it ends. At the limit,
@@ -20,6 +20,7 @@ pub(super) enum StreamKind {
     Watch,
     Inbox,
     Wait,
+    List,
 }
 
 /// A server's open streams, which last until the server stops or the client disconnects.
@@ -33,7 +34,7 @@ pub(super) struct Streams {
     max: usize,
     /// One counter for each [`StreamKind`]. Each permit holds a clone, so the reference count is
     /// the number of open streams plus one.
-    open: [Arc<()>; 3],
+    open: [Arc<()>; 4],
     /// Becomes true when the server stops.
     stop: watch::Sender<bool>,
 }
@@ -84,6 +85,10 @@ impl Streams {
 }
 
 impl StreamPermit {
+    pub fn has_server_stopped(&self) -> bool {
+        *self.stop.borrow()
+    }
+
     /// Waits until the server stops. Safe to cancel.
     pub async fn server_stopped(&mut self) {
         // An error means that the server is gone.

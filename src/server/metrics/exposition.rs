@@ -55,7 +55,8 @@ pub struct HttpLoad {
     pub watches: usize,
     pub inboxes: usize,
     pub waits: usize,
-    /// The limit of watches, inboxes and waits together.
+    pub lists: usize,
+    /// The limit of all streams together.
     pub streams_max: usize,
 }
 
@@ -414,9 +415,13 @@ impl Scrape {
             ([("kind", "watch")], load.watches),
             ([("kind", "inbox")], load.inboxes),
             ([("kind", "wait")], load.waits),
+            ([("kind", "list")], load.lists),
         ];
-        page.metric("quorate_http_streams", "Open watches, inboxes and waits for a name")
-            .gauges(streams)?;
+        page.metric(
+            "quorate_http_streams",
+            "Open watches, inboxes, long lists and waits for a name",
+        )
+        .gauges(streams)?;
         page.metric("quorate_http_streams_limit", "--max-streams, or what --memory allows")
             .gauge(load.streams_max)?;
 

@@ -164,8 +164,9 @@ pub struct ServeArgs {
         value_parser = number::<u32>(1..=u64::MAX)
     )]
     pub max_in_flight: u32,
-    /// Maximum number of open watches, inboxes and requests that wait for a name; at the limit, the
-    /// credential that holds the most loses one [default: seven eighths of the connection limit]
+    /// Maximum number of open watches, inboxes, long lists and requests that wait for a name; at
+    /// the limit, the credential that holds the most loses one [default: seven eighths of the
+    /// connection limit]
     #[arg(
         long,
         env = "QUORATE_MAX_STREAMS",

@@ -22,6 +22,7 @@ use quorate_api::{
     NameHistory, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token,
     WatchRequest,
 };
+use quorate_table::Admission;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -241,6 +242,10 @@ impl Registry for CpSlot {
         wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         self.registry().ok()?.check_history(since, wants)
+    }
+
+    fn upholds(&self, admission: &Admission) -> bool {
+        self.node.load().as_ref().is_none_or(|node| node.registry.upholds(admission))
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {

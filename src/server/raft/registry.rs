@@ -17,7 +17,7 @@
 //! The futures of rare paths are boxed. A future is as large as its largest path, and each request
 //! would have to allocate and copy that much.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use quorate_api::{
@@ -25,7 +25,9 @@ use quorate_api::{
     KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position, Provenance, Query,
     QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
 };
-use quorate_table::{ActionOptions, Author, Command, CommandResult, Proposal, QueryScope, Write};
+use quorate_table::{
+    ActionOptions, Admission, Author, Command, CommandResult, Proposal, QueryScope, Write,
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::Leadership;
@@ -38,14 +40,15 @@ use super::requests::leader::LeaderService;
 use super::requests::reads::check_disk;
 use super::requests::router::Router;
 use super::requests::waits;
+use super::requests::watch::pinned_backlog;
 use super::state_machine::{PublishedState, StateView};
 use super::storage::log::store::LogStore;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
 use crate::registry::{
-    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
-    QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
+    CommandFailure, CommandOptions, HistoryCheck, KeepAlive, OUTDATED_ADMISSION, PinnedVersion,
+    QueryFailure, QueryOptions, QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
 };
 
 /// The staleness that a node reports if it has not caught up since it started: about 25 days. The
@@ -170,6 +173,13 @@ impl Registry for RaftRegistry {
         query: Query,
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
+        let pinned = options.version.as_deref();
+        if let Some(PinnedVersion { table, provenance, .. }) = pinned.and_then(OnceLock::get) {
+            let value = table.query_in(&query, scope_of(options));
+            let revision = Revision::Cp(table.revision());
+            return Ok(Reply { value, revision, provenance: *provenance });
+        }
+
         // Lease deadlines are not replicated, so only the leader knows how much time is left.
         let lease_left_ms = match &query {
             Query::Lease { lease, .. } if options.consistency != Consistency::Stale => {
@@ -184,6 +194,13 @@ impl Registry for RaftRegistry {
         let mut value = state.table.query_in(&query, scope_of(options));
         if let (QueryResult::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
             status.expires_in_ms = left_ms;
+        }
+
+        if let Some(pinned) = pinned {
+            let table = state.table.clone();
+            let pin = Arc::new(self.view.events().pin_state());
+            let backlog = pinned_backlog(&table, &pin);
+            let _ = pinned.set(PinnedVersion { table, provenance, backlog, _pin: pin });
         }
         Ok(Reply { value, revision, provenance })
     }
@@ -270,6 +287,10 @@ impl Registry for RaftRegistry {
         self.history.check(since, wants)
     }
 
+    fn upholds(&self, admission: &Admission) -> bool {
+        self.view.now().table.credentials().uphold(admission)
+    }
+
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {
         // A fencing token of `ap` cannot belong to any grant in this table.
         let Token::Cp(issued) = token else { return true };
@@ -327,6 +348,9 @@ impl RaftRegistry {
         let read = QueryOptions::new(options.deadline, Consistency::Linearizable);
         let read = QueryOptions { forward: options.forward, ..read };
         self.catch_up(&read).await.map_err(CommandFailure::NotApplied)?;
+        if options.admission.is_some_and(|admission| !self.upholds(&admission)) {
+            return Err(CommandFailure::NotApplied(OUTDATED_ADMISSION));
+        }
 
         let table = &self.view.now().table;
         Ok(table.repeated_wait(write).map(|outcome| reply_at(table.revision(), outcome)))
@@ -364,8 +388,8 @@ impl RaftRegistry {
         request: ForwardRequest,
         options: &CommandOptions,
     ) -> impl Future<Output = ForwardResult> + Send {
-        self.router
-            .at_leader(request, options, |request, deadline| self.leader.respond(request, deadline))
+        let respond = |request, deadline| self.leader.respond(request, options.admission, deadline);
+        self.router.at_leader(request, options, respond)
     }
 
     /// Waits until this node has applied `revision`, by which the lease had ended, and has deleted
@@ -478,6 +502,7 @@ impl RaftRegistry {
         options: &CommandOptions,
     ) -> Result<Decision, CommandFailure> {
         let MembershipChange::Lead { node: to } = change else {
+            self.leader.check_admission(options.admission, options.deadline).await?;
             return self.changer.make_change(change, options.deadline).await;
         };
         match self.execute_at_leader(ForwardRequest::TransferLead { to }, options).await? {

@@ -342,9 +342,9 @@ fn serve_peers(
     let server = RpcServer::new(handles, elector.clone(), snapshots.clone());
 
     let leader = leader.clone();
-    let respond = move |request, deadline| {
+    let respond = move |request, client, deadline| {
         let leader = leader.clone();
-        async move { leader.respond_to_peer(request, deadline).await }
+        async move { leader.respond_to_peer(request, client, deadline).await }
     };
 
     let mut tasks = raft_connections.map(|accepted| spawn(server.clone().serve(accepted))).to_vec();

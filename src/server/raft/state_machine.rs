@@ -24,7 +24,7 @@ use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use quorate_api::{ChangeSet, FailureReason};
+use quorate_api::{ChangeSet, FailureReason, Revision};
 use quorate_table::{ClusterCredentials, CommandResult, Events, SnapshotContent, Table};
 use tokio::sync::watch;
 
@@ -384,7 +384,16 @@ fn append_changes(feed: &Feed<ChangeSet>, events: &mut Events) {
     if let Some(revision) = events.first_revision.take() {
         feed.begin_at(revision + 1);
     }
-    feed.append(events.change_sets.drain(..));
+
+    let mut sets = events.change_sets.drain(..);
+    for revisions in events.transactions.drain(..) {
+        let is_earlier = |set: &&ChangeSet| set.revision != Revision::Cp(*revisions.start());
+        let earlier_len = sets.as_slice().iter().take_while(is_earlier).count();
+        feed.append(sets.by_ref().take(earlier_len));
+        feed.append_transaction(sets.by_ref().take(revisions.count()));
+    }
+    feed.append(sets);
+
     if events.replaced_large_bytes > 0 {
         feed.add_replaced(std::mem::take(&mut events.replaced_large_bytes));
     }

@@ -152,7 +152,8 @@ impl Service {
         };
         let audited = AuditedRequest::begin_admin(caller, call, target);
 
-        let options = CommandOptions::new(deadline);
+        let options =
+            CommandOptions { admission: caller.admission(), ..CommandOptions::new(deadline) };
         let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
         let changing = self.backends.cluster.change(change, &options);
         let result = by_deadline(deadline, on_timeout, changing).await;
@@ -200,6 +201,7 @@ impl Service {
         let audited = AuditedRequest::begin_admin(caller, "backup", "cp");
         let beginning = self.backends.cluster.backup(deadline);
         let result = by_deadline(deadline, FailureReason::Timeout, beginning).await;
+        let result = self.uphold(caller, Mode::Cp).and(result);
         audited.end(if result.is_ok() { "begun" } else { "not applied" });
         Ok(result)
     }

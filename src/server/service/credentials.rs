@@ -11,8 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use quorate_api::{CredentialListBody, CredentialName, FailureReason, Permissions, UnixMillis};
-use quorate_table::{ClusterCredentials, Rights, TokenHash};
+use quorate_api::{
+    CredentialListBody, CredentialName, FailureReason, Mode, Permissions, UnixMillis,
+};
+use quorate_table::{Admission, ClusterCredentials, Rights, TokenHash};
 use ring::hmac;
 use tokio::time::{Instant, sleep};
 
@@ -110,11 +112,22 @@ impl Credentials {
             usages.entry(rights.name.clone()).or_insert(usage);
         }
 
+        let digests =
+            BTreeMap::from_iter(cluster.rights.iter().map(|(name, it)| (name, it.digest())));
+
         // A server's only credential need not share the limits, so its usage is not tracked.
         let tokens = BTreeMap::from_iter(all.map(|(&hash, rights, expires_at)| {
             let usage = if usages.len() > 1 { usages.get(&rights.name).cloned() } else { None };
             let previous = self.tokens.get(&hash);
-            (hash, Principal::of_token(hash, rights.clone(), expires_at, usage, previous))
+            let admission = Admission {
+                generation: cluster.generation,
+                token: Some(hash.id_bytes()),
+                rights: cluster.tokens.get(&hash).and_then(|it| digests.get(&it.name)).copied(),
+            };
+            (
+                hash,
+                Principal::of_token(hash, rights.clone(), expires_at, admission, usage, previous),
+            )
         }));
         let writers = tokens.values().filter(|caller| caller.is_writer()).map(Principal::name);
 
@@ -342,7 +355,8 @@ impl Service {
         caller.check_admin("list credentials")?;
 
         let listing = self.backends.cluster.list_credentials(deadline);
-        Ok(by_deadline(deadline, FailureReason::Timeout, listing).await)
+        let listed = by_deadline(deadline, FailureReason::Timeout, listing).await;
+        Ok(self.uphold(caller, Mode::Cp).and(listed))
     }
 }
 

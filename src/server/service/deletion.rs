@@ -57,7 +57,8 @@ impl Service {
             }
         };
         let on_timeout = QueryFailure(FailureReason::Timeout);
-        let listed = match by_deadline(options.deadline, on_timeout, listing).await {
+        let listed = by_deadline(options.deadline, on_timeout, listing).await;
+        let listed = match self.uphold(caller, mode).map_err(QueryFailure).and(listed) {
             Ok(listed) => listed,
             // No command has been proposed yet, so even a timeout leaves no doubt.
             Err(QueryFailure(reason)) => return Ok(Err(CommandFailure::NotApplied(reason))),

@@ -35,7 +35,7 @@ mod visibility;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::Mode;
+use quorate_api::{FailureReason, Mode};
 use tokio::time::{Instant, sleep_until};
 
 pub use self::acquire::NewEntry;
@@ -49,7 +49,7 @@ use crate::cluster::Cluster;
 use crate::limits::OpenConnections;
 use crate::messages::Messaging;
 use crate::metrics::Meter;
-use crate::registry::Registry;
+use crate::registry::{OUTDATED_ADMISSION, Registry};
 use crate::trust::Trusted;
 
 /// The grace period after a request's deadline. The registry knows the deadline, and should report
@@ -120,6 +120,15 @@ impl Service {
     /// Returns whether the client's access token has been revoked, or its permissions have changed.
     pub fn is_revoked(&self, caller: &Principal) -> bool {
         !self.credentials.load().still_accepts(caller)
+    }
+
+    /// Checks a client again after a read, which may have waited for a quorum, and so for newer
+    /// credentials than those that have admitted the client (protocol T17).
+    fn uphold(&self, caller: &Principal, mode: Mode) -> Result<(), FailureReason> {
+        match caller.admission() {
+            Some(admission) if !self.registry(mode).upholds(&admission) => Err(OUTDATED_ADMISSION),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a handle for waiting until [`Service::is_revoked`] is true.

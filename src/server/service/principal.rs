@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_api::{Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis};
-use quorate_table::{Rights, TokenHash};
+use quorate_table::{Admission, Rights, TokenHash};
 
 use crate::limits::{Tenant, Usage};
 
@@ -57,6 +57,7 @@ struct Account {
     /// `None` for a principal that was created in-process.
     token: Option<TokenHash>,
     expires_at: Option<UnixMillis>,
+    admission: Option<Admission>,
     /// The time of the token's latest use in whole seconds, or 0. Later accounts of the same token
     /// share it.
     last_use: Arc<AtomicU64>,
@@ -85,6 +86,7 @@ impl Principal {
             usage: Some(Arc::default()),
             token: None,
             expires_at: None,
+            admission: None,
             last_use: Arc::default(),
         })
     }
@@ -94,12 +96,23 @@ impl Principal {
         token: TokenHash,
         rights: Arc<Rights>,
         expires_at: Option<UnixMillis>,
+        admission: Admission,
         usage: Option<Arc<Usage>>,
         previous: Option<&Self>,
     ) -> Self {
         let last_use = previous.and_then(Self::account).map(|account| account.last_use.clone());
         let last_use = last_use.unwrap_or_default();
-        Self::authenticated(Account { rights, usage, token: Some(token), expires_at, last_use })
+        let token = Some(token);
+        let admission = Some(admission);
+        Self::authenticated(Account { rights, usage, token, expires_at, admission, last_use })
+    }
+
+    /// Returns the grounds on which this server has admitted the client, unless it is internal.
+    pub(super) fn admission(&self) -> Option<Admission> {
+        match &self.identity {
+            Identity::Authenticated(account) => account.admission,
+            Identity::Unrestricted | Identity::Unauthenticated => Some(Admission::default()),
+        }
     }
 
     fn authenticated(account: Account) -> Self {

@@ -87,6 +87,7 @@ impl WriteOptions {
             reserves,
             by,
             author: caller.name(),
+            admission: caller.admission(),
             epoch,
             guards,
             action,
@@ -228,9 +229,21 @@ impl Service {
         } else {
             Box::pin(visibility::query(self.registry(mode), query, options, caller))
         };
-        let on_timeout = QueryFailure(FailureReason::Timeout);
-        let querying = by_deadline(options.deadline, on_timeout, querying);
-        Ok(self.meter().queries.of(mode).time(querying).await)
+        Ok(self.read(caller, mode, options.deadline, querying).await)
+    }
+
+    /// Awaits a registry's read until its deadline, and returns it if the client may still have it.
+    async fn read<T>(
+        &self,
+        caller: &Principal,
+        mode: Mode,
+        deadline: Instant,
+        reading: impl Future<Output = Result<T, QueryFailure>>,
+    ) -> Result<T, QueryFailure> {
+        let reading = by_deadline(deadline, QueryFailure(FailureReason::Timeout), reading);
+        let result = self.meter().queries.of(mode).time(reading).await;
+        self.uphold(caller, mode).map_err(QueryFailure)?;
+        result
     }
 
     /// Looks up names in one read, or none if one of them is forbidden.
@@ -246,10 +259,8 @@ impl Service {
             caller.check_read(name.as_str())?;
         }
 
-        let on_timeout = QueryFailure(FailureReason::Timeout);
         let reading = self.registry(mode).look_up(names, options);
-        let reading = by_deadline(options.deadline, on_timeout, reading);
-        Ok(self.meter().queries.of(mode).time(reading).await)
+        Ok(self.read(caller, mode, options.deadline, reading).await)
     }
 
     /// Returns the history of a name in `cp`.
@@ -261,10 +272,8 @@ impl Service {
     ) -> Result<Result<Reply<NameHistory>, QueryFailure>, Forbidden> {
         caller.check_read(name.as_str())?;
 
-        let on_timeout = QueryFailure(FailureReason::Timeout);
         let reading = self.registry(Mode::Cp).history(name, options);
-        let reading = by_deadline(options.deadline, on_timeout, reading);
-        Ok(self.meter().queries.of(Mode::Cp).time(reading).await)
+        Ok(self.read(caller, Mode::Cp, options.deadline, reading).await)
     }
 
     /// Opens a watch. Exact names and groups must be readable by the client, while results for
@@ -287,6 +296,7 @@ impl Service {
         let on_timeout = WatchFailure::Failed(FailureReason::Timeout);
         let opened =
             by_deadline(deadline, on_timeout, self.registry(mode).watch(watch, deadline)).await;
+        let opened = self.uphold(caller, mode).map_err(WatchFailure::Failed).and(opened);
         Ok(opened.map(|messages| VisibleWatch::new(messages, caller.clone(), mode)))
     }
 
@@ -302,7 +312,7 @@ impl Service {
     ) -> Result<CommandResult<Option<u64>>, Forbidden> {
         caller.check_write(to.key())?;
 
-        let sending = self.backends.messages.send(mode, to, text, deadline);
+        let sending = self.backends.messages.send(mode, to, text, caller.admission(), deadline);
         Ok(by_deadline(deadline, NO_RESPONSE, sending).await)
     }
 

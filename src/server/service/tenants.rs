@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::audit::{AuditedRequest, describe_failure};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
-use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
+use crate::registry::{CommandFailure, CommandOptions, OUTDATED_ADMISSION, QueryOptions, Registry};
 
 /// Maximum number of leases that one request revokes.
 const REVOKE_LEN_MAX: usize = 250;
@@ -57,7 +57,9 @@ impl Service {
         let audited = AuditedRequest::begin_admin(caller, "revoke all", target);
 
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
-        let revoking = revoke_page(self.registry(mode), credential, page, deadline);
+        let options =
+            CommandOptions { admission: caller.admission(), ..CommandOptions::new(deadline) };
+        let revoking = revoke_page(self.registry(mode), credential, page, &options);
         let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
         let result = by_deadline(deadline, on_timeout, revoking).await;
 
@@ -74,7 +76,7 @@ async fn revoke_page(
     registry: &dyn Registry,
     credential: CredentialName,
     page: Page,
-    deadline: Instant,
+    options: &CommandOptions,
 ) -> Result<Reply<RevokedLeasesBody>, CommandFailure> {
     // Nothing has been revoked while the leases are listed, so a failure leaves no doubt.
     let consistency = match registry.mode() {
@@ -82,9 +84,12 @@ async fn revoke_page(
         Mode::Ap => Consistency::Local,
     };
     let query = Query::Leases { page, of: Some(credential.clone()) };
-    let listed = registry.query(query, &QueryOptions::new(deadline, consistency)).await;
+    let listed = registry.query(query, &QueryOptions::new(options.deadline, consistency)).await;
     let Reply { value, mut revision, provenance } =
         listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
+    if options.admission.is_some_and(|admission| !registry.upholds(&admission)) {
+        return Err(CommandFailure::NotApplied(OUTDATED_ADMISSION));
+    }
     let QueryResult::Leases { leases, next } = value else {
         let reason = FailureReason::Internal("the leases were not listed".into());
         return Err(CommandFailure::NotApplied(reason));
@@ -92,9 +97,8 @@ async fn revoke_page(
 
     // Revoke on behalf of the credential, because another tenant may have reused a listed id by
     // now.
-    let options = CommandOptions::new(deadline);
     let revoke = |lease| {
-        registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options)
+        registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, options)
     };
 
     let mut revoked = 0;

@@ -116,8 +116,9 @@ pub(super) async fn query(
         }
     };
 
+    // A transaction may move an entry from one part to another.
     let parts = readable_parts(page, &prefixes, caller);
-    list_readable(registry, page, parts, to_query, options).await
+    list_readable(registry, page, parts, to_query, &options.at_one_version()).await
 }
 
 /// Rejects the status of another credential's lease, and removes the unreadable entries from the

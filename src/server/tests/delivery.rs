@@ -35,7 +35,7 @@ impl Node {
     /// Sends a message, and returns how many inboxes got it, or `None` if the name has no owner.
     async fn send(&self, to: &Recipient, text: &str) -> Option<u64> {
         let deadline = Instant::now() + SOON;
-        self.router.send(Mode::Cp, to.clone(), text.into(), deadline).await.unwrap().value
+        self.router.send(Mode::Cp, to.clone(), text.into(), None, deadline).await.unwrap().value
     }
 
     /// Sends messages until one reaches the given number of inboxes, and returns its text.
@@ -305,7 +305,7 @@ async fn a_message_is_not_sent_if_the_lookup_of_its_receivers_fails() {
     let mut inbox = nodes[0].router.open(Mode::Cp, "a");
 
     nodes[0].registry.isolated.store(true, Ordering::Relaxed);
-    let sent = nodes[0].router.send(Mode::Cp, name, "1".into(), Instant::now() + SOON).await;
+    let sent = nodes[0].router.send(Mode::Cp, name, "1".into(), None, Instant::now() + SOON).await;
     assert_eq!(sent, Err(CommandFailure::NotApplied(FailureReason::NoQuorum)));
     assert!(is_silent(&mut inbox).await);
 }

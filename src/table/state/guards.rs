@@ -26,6 +26,9 @@ impl Table {
     ) {
         match self.try_guarded(guards, write, fenced) {
             Ok((table, new_results, new_events)) => {
+                if new_events.change_sets.len() > 1 {
+                    events.transactions.push(self.revision + 1..=table.revision);
+                }
                 *self = table;
                 results.extend(new_results);
                 events.change_sets.extend(new_events.change_sets);

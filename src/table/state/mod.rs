@@ -48,6 +48,7 @@ mod shared;
 #[cfg(test)]
 mod tests;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use charges::{Charges, with_overhead};
@@ -184,6 +185,8 @@ pub struct Events {
     pub first_revision: Option<u64>,
     /// One set for each revision, without gaps. A set is empty if no entry changed.
     pub change_sets: Vec<ChangeSet>,
+    /// The revisions of each transaction that has several. Watchers get them as one event.
+    pub transactions: Vec<RangeInclusive<u64>>,
     pub leases: Vec<LeaseEvent>,
     /// The tickets of the waiters that have left their queues, with or without the name.
     pub ended_waits: Vec<u64>,

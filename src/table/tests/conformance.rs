@@ -55,6 +55,12 @@ impl Pair {
 
         let first = self.model.revision() + 1 - events.change_sets.len() as u64;
         for (revision, mut set) in (first..).zip(events.change_sets) {
+            let reported = events.transactions.iter().find(|it| it.contains(&revision)).cloned();
+            assert_eq!(
+                reported.unwrap_or(revision..=revision),
+                self.model.transaction_of(revision)
+            );
+
             let mut expected = self.model.changes(revision).to_vec();
             expected.iter_mut().for_each(Change::omit_large_meta);
             // The history has tests of its own.

@@ -521,3 +521,43 @@ fn a_lock_holder_says_that_its_access_token_was_revoked() {
     });
     assert!(stderr(&holder).contains("was revoked"), "{holder:?}");
 }
+
+#[test]
+fn t17_no_request_is_served_with_a_token_that_was_revoked_while_its_server_was_partitioned() {
+    let cluster = Secured::with_initial_admin(unstarted(3));
+    let leaked = cluster.create("team --write team/");
+    cluster.lead_from_first();
+    let call = |token: &str, call: &str, body: &str| {
+        read_status(&mut cluster.send(2, token, call, body).unwrap())
+    };
+    assert_eq!(call(&leaked, "POST /v1/cp/leases", r#"{"lease":"l","ttl_ms":600000}"#), 201);
+
+    let dropped = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
+    let partition = json!({ "peers": { "1": dropped, "2": dropped } }).to_string();
+    assert_eq!(call(&cluster.admin, "PUT /v1/faults", &partition), 200);
+    let revocation = "DELETE /v1/credentials/team";
+    assert_eq!(cluster.status(0, &cluster.admin, revocation), 200);
+
+    // The program keeps retrying while the partition heals, until the server knows better.
+    let requests = [
+        ("PUT /v1/cp/names/team%2Fa", r#"{"owner":"o"}"#),
+        ("POST /v1/cp/leases/l/keepalive", ""),
+        ("GET /v1/cp/names", ""),
+        ("GET /v1/cp/watch?initial=true", ""),
+    ];
+    std::thread::scope(|scope| {
+        for (request, body) in requests {
+            let call = &call;
+            let leaked = &leaked;
+            scope.spawn(move || {
+                until("the server rejects the access token", || {
+                    let status = call(leaked, request, body);
+                    assert!([401, 408, 503, 504, 0].contains(&status), "{request}: {status}");
+                    status == 401
+                });
+            });
+        }
+        assert_eq!(call(&cluster.admin, "PUT /v1/faults", r#"{"peers":{}}"#), 200);
+    });
+    assert_eq!(cluster.status(0, &cluster.admin, "GET /v1/cp/names/team%2Fa"), 404);
+}

@@ -294,7 +294,7 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
         ForwardRequest::Lease(lease()),
     ];
     let forwarded = requests.map(|request| {
-        let request = forward::encode_requests(1_000, &[&request]);
+        let request = forward::encode_requests(1_000, &[&request], &[None]);
         [&1_u64.to_le_bytes()[..], &request].concat().into()
     });
     BTreeMap::from([(Purpose::Election, votes), (Purpose::Forward, forwarded.to_vec())])

@@ -16,6 +16,7 @@ use quorate_api::{
 };
 use utoipa::openapi::schema::Array;
 
+use crate::http::lists::{ListFormat, META, ROWS, WHOLE};
 use crate::http::openapi::MEMBERSHIP;
 use crate::http::params::{
     AFTER, ENTRY_OPTIONS, GROUP, HIDDEN, JOINS_HIDDEN, KEEP_META, Kind, LIMIT, LIST_OPTIONS,
@@ -61,31 +62,27 @@ pub fn routes() -> Vec<Route> {
 
 fn list_route() -> Route {
     Route::get("/groups", list)
-        .named(
-            "groups",
-            "list_groups",
-            "Lists groups that have members, in byte order, a page at a time.",
-        )
+        .named("groups", "list_groups", "Lists groups that have members, in byte order.")
         .params(&[PREFIX, LIMIT, AFTER])
         .params(LIST_OPTIONS)
-        .params(&[HIDDEN])
-        .json_response::<GroupsBody>(200, "One page.")
+        .params(&[HIDDEN, WHOLE])
+        .json_response::<GroupsBody>(200, "One page, or the whole list.")
         .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request.query(Query::Groups { page: params.page()? }, &options).await
+    request.list(Query::Groups { page: params.page()? }, options, ListFormat::default()).await
 }
 
 fn members_route() -> Route {
     Route::get("/groups/{group}/members", members)
-        .named("groups", "list_members", "Lists a group's members in byte order, a page at a time.")
+        .named("groups", "list_members", "Lists a group's members in byte order.")
         .description("A group that nobody joined is empty, not missing.")
-        .params(&[GROUP, LIMIT, AFTER, NODE])
+        .params(&[GROUP, LIMIT, AFTER, NODE, META])
         .params(ENTRY_OPTIONS)
-        .params(&[HIDDEN])
-        .json_response::<MembersBody>(200, "One page.")
+        .params(&[HIDDEN, WHOLE, ROWS])
+        .json_response::<MembersBody>(200, "One page, or the whole list.")
         .problems(&[REGISTRY_FAILURES])
 }
 
@@ -93,7 +90,8 @@ async fn members(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let group = request.path_param(&GROUP)?;
     let node = params.parsed(&NODE, |text| parse_node(text, request.context().state.node))?;
-    request.query(Query::Members { group, page: params.page()?, node }, &options).await
+    let format = request.read_list_format(&mut params)?;
+    request.list(Query::Members { group, page: params.page()?, node }, options, format).await
 }
 
 /// Parses the value of `node=`, where `self` stands for the server that gets the request.
@@ -217,6 +215,7 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     // On a busy server, a long list has to queue as bulk work. `run_list_query` may read the
     // beginning of `members` to see whether this list is short enough to skip that queue.
     let members = Query::Members { group: group.clone(), page: Page::default(), node: None };
+    let options = options.at_one_version();
     let read_targets = read_all_targets(&request, group, &options);
 
     // The first two errors reject the request: the queue is congested, or the client may not read
@@ -239,8 +238,8 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
 /// The registry's reply with all targets of a group, or its failure.
 type TargetsResult = Result<Reply<PrometheusTargets>, QueryFailure>;
 
-/// Reads all pages of a group's members, and fails if any page fails. The list has the revision of
-/// the first page, and is sure only if every page is.
+/// Reads all pages of a group's members, and fails if any page fails. In `ap`, the list has the
+/// revision of the first page, and is sure only if every page is.
 async fn read_all_targets(
     request: &HttpRequest,
     group: Group,

@@ -141,6 +141,7 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         watches: context.streams.open_count(StreamKind::Watch),
         inboxes: context.streams.open_count(StreamKind::Inbox),
         waits: context.streams.open_count(StreamKind::Wait),
+        lists: context.streams.open_count(StreamKind::List),
         streams_max: context.state.max_streams,
     };
 

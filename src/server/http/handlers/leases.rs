@@ -25,6 +25,7 @@ use quorate_api::{
 };
 use quorate_table::ActionOptions;
 
+use crate::http::lists::{ListFormat, WHOLE};
 use crate::http::params::{
     AFTER, FORWARD, HIDDEN, Kind, LARGE_META, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT,
     TOKEN, WRITE_OPTIONS,
@@ -74,21 +75,20 @@ pub fn routes() -> Vec<Route> {
 
 fn list_route() -> Route {
     Route::get("/leases", list)
-        .named(
-            "leases",
-            "list_leases",
-            "Lists live leases in byte order of their ids, a page at a time.",
-        )
+        .named("leases", "list_leases", "Lists live leases in byte order of their ids.")
         .description("Lists your own leases. An admin sees all leases.")
         .params(&[LIMIT, AFTER])
         .params(LIST_OPTIONS)
-        .json_response::<LeasesBody>(200, "One page.")
+        .params(&[WHOLE])
+        .json_response::<LeasesBody>(200, "One page, or the whole list.")
         .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request.query(Query::Leases { page: params.page()?, of: None }, &options).await
+    request
+        .list(Query::Leases { page: params.page()?, of: None }, options, ListFormat::default())
+        .await
 }
 
 fn create_route() -> Route {
@@ -184,7 +184,7 @@ fn status_route() -> Route {
             "lease_status",
             "Returns a live lease, with a page of its names and members.",
         )
-        .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD, HIDDEN, LARGE_META])
+        .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD, HIDDEN, LARGE_META, WHOLE])
         .json_response::<LeaseStatusBody>(200, "The lease.")
         .problems(&[REGISTRY_FAILURES, LEASE_REJECTIONS])
 }
@@ -192,7 +192,7 @@ fn status_route() -> Route {
 async fn status(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let query = Query::Lease { lease: request.path_param(&LEASE)?, page: params.page()? };
-    request.query(query, &options).await
+    request.list(query, options, ListFormat::default()).await
 }
 
 fn revoke_route() -> Route {

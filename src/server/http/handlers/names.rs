@@ -23,6 +23,7 @@ use quorate_api::{
 };
 
 use super::waiting::WAIT;
+use crate::http::lists::{META, ROWS, WHOLE};
 use crate::http::openapi::NAME_ENTRY;
 use crate::http::params::{
     self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LARGE_META, LIMIT, LIST_OPTIONS, NAME, PREFIX,
@@ -71,17 +72,18 @@ pub fn routes() -> Vec<Route> {
 
 fn list_route() -> Route {
     Route::get("/names", list)
-        .named("names", "list_names", "Lists names in byte order, a page at a time.")
-        .params(&[PREFIX, LIMIT, AFTER])
+        .named("names", "list_names", "Lists names in byte order.")
+        .params(&[PREFIX, LIMIT, AFTER, META])
         .params(ENTRY_OPTIONS)
-        .params(&[LARGE_META])
-        .json_response::<NamesBody>(200, "One page.")
+        .params(&[LARGE_META, WHOLE, ROWS])
+        .json_response::<NamesBody>(200, "One page, or the whole list.")
         .problems(&[REGISTRY_FAILURES])
 }
 
 async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
-    request.query(Query::Names { page: params.page()? }, &options).await
+    let format = request.read_list_format(&mut params)?;
+    request.list(Query::Names { page: params.page()? }, options, format).await
 }
 
 fn whereis_route() -> Route {

@@ -24,10 +24,11 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
     Code, FILTER_LEN_MAX, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage,
-    WatchRequest, event, header,
+    WatchRequest, event, header, rows,
 };
 
 use crate::http::heartbeats::with_heartbeats;
+use crate::http::lists::ROWS;
 use crate::http::openapi::WatchEventSchema;
 use crate::http::params::{HIDDEN, Kind, Param, Params, TIMEOUT};
 use crate::http::request::HttpRequest;
@@ -90,7 +91,7 @@ pub fn routes() -> Vec<Route> {
 
 fn watch_route() -> Route {
     let description = "Watches everything unless names, groups or prefixes are given. One \
-        `change` is one revision with all its changes. You can resume from any `id` with \
+        `change` has all changes of a revision or a transaction. Resume from any `id` with \
         `Last-Event-ID` or `after=`: in `cp` at any server, in `ap` at the same process. In `ap` \
         a stream begins with `sure` or `unsure`, after `resync` if there is one, and sends \
         another when that changes. A reader gets `resync` if the history no longer has its next \
@@ -117,11 +118,12 @@ fn watch_route() -> Route {
             LAST_EVENT_ID,
             HEARTBEATS,
             HIDDEN,
+            ROWS,
         ])
         .event_response::<WatchEventSchema>(
             "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
              `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody), and on \
-             request `heartbeat` (HeartbeatBody).",
+             request `heartbeat` (HeartbeatBody) and `rows`.",
         )
         .problems(&[REGISTRY_FAILURES, &[Code::RevisionCompacted]])
 }
@@ -136,6 +138,7 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     }
 
     let wants_hidden = request.header_flag(&HIDDEN)? == Some(true);
+    let wants_rows = request.header_flag(&ROWS)? == Some(true);
 
     let permit = request.context().streams.acquire(StreamKind::Watch, request.caller())?;
     let wants_state = watch_request.initial;
@@ -151,7 +154,7 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     let state_jobs = if wants_state { request.turns().map(StateJobs::new) } else { None };
     let backlog = messages.backlog();
     let lag = messages.lag();
-    let events = encode_events(messages, wants_state, state_jobs);
+    let events = encode_events(messages, wants_state, wants_rows, state_jobs);
 
     let heartbeats = request.head.headers.get(HEARTBEATS.name);
     if heartbeats.is_some_and(|value| value == "true") {
@@ -236,12 +239,14 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError
 fn encode_events(
     messages: VisibleWatch,
     wants_state: bool,
+    wants_rows: bool,
     state_jobs: Option<StateJobs>,
 ) -> impl Stream<Item = Bytes> + Send {
     // Boxed, because the state of the stream is moved for each event.
     let writer = Box::new(WatchWriter {
         messages,
-        owes_state_event: wants_state,
+        owes_state_event: wants_state && !wants_rows,
+        wants_rows,
         state_jobs,
         has_ended: false,
         len_since_yield: 0,
@@ -254,8 +259,8 @@ fn encode_events(
 
 /// The encoder of a watch's events.
 ///
-/// - A client that has asked for the state gets a `state` event before `synced`, even if nothing is
-///   registered.
+/// - A client that has asked for the state in JSON gets a `state` event before `synced`, even if
+///   nothing is registered.
 /// - Nothing follows `overflow`. The reader has missed changes, and later events would hide that
 ///   gap.
 /// - The writer yields once it has sent [`YIELD_LEN`] bytes, so that a backlog does not delay
@@ -264,6 +269,7 @@ struct WatchWriter {
     messages: VisibleWatch,
     /// True if the client has asked for the state, and no `state` event has been sent yet.
     owes_state_event: bool,
+    wants_rows: bool,
     /// The jobs that queue for the pages of the state. `None` once the state has been encoded, if
     /// none was requested, or if the request has no CPU scheduler.
     state_jobs: Option<StateJobs>,
@@ -332,7 +338,10 @@ impl WatchWriter {
     /// Encodes a message that only this watcher gets, and records the end of the state or of the
     /// watch.
     fn encode(&mut self, message: &WatchMessage) -> Bytes {
-        let mut bytes = event::message(message);
+        let mut bytes = match &message.event {
+            WatchEvent::State(entries) if self.wants_rows => rows::event(entries),
+            _ => event::message(message),
+        };
 
         match message.event {
             WatchEvent::State(_) => self.owes_state_event = false,

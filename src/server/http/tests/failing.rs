@@ -149,6 +149,7 @@ impl Messaging for Broken {
         _: Mode,
         _: Recipient,
         _: Arc<str>,
+        _: Option<quorate_table::Admission>,
         _: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         Err(self.failure().await)

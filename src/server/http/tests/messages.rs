@@ -105,7 +105,7 @@ async fn an_inbox_counts_against_the_stream_limit() {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
         let to = quorate_api::Recipient::Name("a".parse().unwrap());
         let mode = quorate_api::Mode::Cp;
-        messages.send(mode, to, text, tokio::time::Instant::now()).await.unwrap();
+        messages.send(mode, to, text, None, tokio::time::Instant::now()).await.unwrap();
     }
 
     let mut first = first;

@@ -579,6 +579,7 @@ impl Messaging for MemoryMessaging {
         mode: Mode,
         to: Recipient,
         text: Arc<str>,
+        _: Option<quorate_table::Admission>,
         _: Instant,
     ) -> Result<Reply<Option<u64>>, CommandFailure> {
         let revision = Revision::Cp(7);

@@ -15,6 +15,8 @@
 //! | `DuplicateMember` | lists the first member of a group twice                           |
 //! | `DropOnResume`    | resumes a watch from now, and so skips the events that it missed  |
 //!
+//! `GuardsWithoutEpochs`, `SplitTransactions` and `TornLists` each remove one option of a request.
+//!
 //! Only `DropOnResume` applies to `ap`, and commands in a batch are passed on unchanged.
 
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use quorate_api::{
     Name, NameHistory, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply,
     Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
 };
-use quorate_table::Events;
+use quorate_table::{Admission, Events};
 use tokio::time::{Instant, timeout};
 
 use crate::limits::WindowPermit;
@@ -89,12 +91,17 @@ impl BuggyRegistry {
     }
 
     fn corrupt_options(&self, options: &CommandOptions) -> CommandOptions {
-        let epoch = if injected!(self.bugs, IgnoreEpochs) { None } else { options.epoch.clone() };
+        let ignores_epoch = injected!(self.bugs, IgnoreEpochs)
+            || (injected!(self.bugs, GuardsWithoutEpochs) && options.guards.is_some());
+        let epoch = if ignores_epoch { None } else { options.epoch.clone() };
 
         // An empty list keeps a guarded batch atomic, so that only the guards are wrong.
         let mut guards = options.guards.clone();
         if injected!(self.bugs, IgnoreGuards) && guards.is_some() {
             guards = Some(Vec::new());
+        }
+        if injected!(self.bugs, SplitTransactions) {
+            guards.take_if(|guards| guards.is_empty());
         }
         CommandOptions { epoch, guards, ..options.clone() }
     }
@@ -240,6 +247,8 @@ impl Registry for BuggyRegistry {
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
+        let unpinned = QueryOptions { version: None, ..options.clone() };
+        let options = if injected!(self.bugs, TornLists) { &unpinned } else { options };
 
         // A lease's status is never read locally, because only the leader knows its remaining time.
         let can_be_stale = options.consistency == Consistency::Linearizable
@@ -337,6 +346,10 @@ impl Registry for BuggyRegistry {
         wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         self.inner.check_history(since, wants)
+    }
+
+    fn upholds(&self, admission: &Admission) -> bool {
+        self.inner.upholds(admission)
     }
 
     fn has_ended(&self, holder: &Holder, token: Token) -> bool {

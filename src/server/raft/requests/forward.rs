@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! small commands ─▶ batcher ─┐
-//! large commands ─▶ batcher ─┤   (timeout in ms, [request, ...])
+//! large commands ─▶ batcher ─┤   (timeout in ms, [request, ...], [admission, ...])
 //! keep-alives ────▶ batcher ─┼─────────────────────────────────▶ leader
 //! other requests ────────────┘ ◀──────── [result, ...] ─────────
 //! ```
@@ -26,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
-use quorate_table::{COMMANDS_WEIGHT_MAX, CommandResult, Proposal};
+use quorate_table::{Admission, COMMANDS_WEIGHT_MAX, CommandResult, Proposal};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -162,6 +162,7 @@ type RequestBatcher = Batcher<QueuedRequest, Result<ForwardResult, RpcError>>;
 struct QueuedRequest {
     peer: NodeId,
     request: ForwardRequest,
+    client: Option<Admission>,
     deadline: Instant,
 }
 
@@ -220,10 +221,21 @@ impl Forwarder {
         self.connections.with_peer(peer, |handle| handle.dial_now.notify_one());
     }
 
-    /// Sends a request to this peer. The outer error means that no response has arrived, and the
-    /// inner one that the peer has responded with a failure.
+    /// Sends a request of this node's own, as [`ask_for`](Self::ask_for) does.
     pub async fn ask(
         &self,
+        peer: NodeId,
+        request: &ForwardRequest,
+        deadline: Instant,
+    ) -> Result<ForwardResult, RpcError> {
+        self.ask_for(None, peer, request, deadline).await
+    }
+
+    /// Sends a client's request to this peer. The outer error means that no response has arrived,
+    /// and the inner one that the peer has responded with a failure.
+    pub async fn ask_for(
+        &self,
+        client: Option<Admission>,
         peer: NodeId,
         request: &ForwardRequest,
         deadline: Instant,
@@ -237,7 +249,8 @@ impl Forwarder {
             ForwardRequest::ReadIndex
             | ForwardRequest::TransferLead { .. }
             | ForwardRequest::Lease(_) => {
-                let results = self.connections.send_rpc(peer, &[request], deadline).await?;
+                let results =
+                    self.connections.send_rpc(peer, &[request], &[client], deadline).await?;
                 return results.into_iter().next().ok_or(RpcError::Lost);
             }
         };
@@ -255,7 +268,7 @@ impl Forwarder {
 
         // A request that the full queue rejects has certainly not been sent. After a timeout, it
         // may have been.
-        let queued = QueuedRequest { peer, request: request.clone(), deadline };
+        let queued = QueuedRequest { peer, request: request.clone(), client, deadline };
         match timeout_at(deadline, batcher.call(queued)).await {
             Ok(Ok(result)) => result,
             Ok(Err(CommandFailure::NotApplied(_))) => Err(RpcError::Overloaded),
@@ -287,10 +300,11 @@ impl Connections {
         // All requests go to the same peer, except during a leader change.
         for chunk in batch.chunk_by(|one, other| one.peer == other.peer) {
             let requests = chunk.iter().map(|queued| &queued.request).collect::<Vec<_>>();
+            let clients = chunk.iter().map(|queued| queued.client).collect::<Vec<_>>();
             let deadline =
                 chunk.iter().map(|queued| queued.deadline).max().expect("there is a call");
 
-            match self.send_rpc(chunk[0].peer, &requests, deadline).await {
+            match self.send_rpc(chunk[0].peer, &requests, &clients, deadline).await {
                 Ok(results) => responses.extend(results.into_iter().map(Ok)),
                 Err(error) => responses.extend(chunk.iter().map(|_| Err(error))),
             }
@@ -303,12 +317,13 @@ impl Connections {
         self: &Arc<Self>,
         peer: NodeId,
         requests: &[&ForwardRequest],
+        clients: &[Option<Admission>],
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         // The peers share no clock, so the deadline travels as a duration.
         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let client = self.with_peer(peer, |handle| handle.client.clone());
-        let asking = client.ask(encode_requests(timeout_ms, requests), deadline);
+        let asking = client.ask(encode_requests(timeout_ms, requests, clients), deadline);
         let response = self.transport.observe(peer, asking).await?;
 
         match decode_results(&response) {
@@ -380,14 +395,30 @@ async fn run_connection(
     }
 }
 
-/// Encodes requests together with their timeout in milliseconds.
-pub fn encode_requests(timeout_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
-    postcard::to_stdvec(&(timeout_ms, requests)).expect("requests are plain data").into()
+/// Encodes requests together with their timeout in milliseconds, and the admission of each one's
+/// client. The admissions come last, where a node of protocol version 4 ignores them.
+pub fn encode_requests(
+    timeout_ms: u64,
+    requests: &[&ForwardRequest],
+    clients: &[Option<Admission>],
+) -> Bytes {
+    let mut bytes = postcard::to_stdvec(&(timeout_ms, requests)).expect("requests are plain data");
+    if clients.iter().any(Option::is_some) {
+        bytes = postcard::to_extend(clients, bytes).expect("admissions are plain data");
+    }
+    bytes.into()
 }
 
-/// Returns the timeout in milliseconds and the requests, or `None` if the bytes are malformed.
-pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
-    postcard::from_bytes(bytes).ok()
+/// Returns the arguments of [`encode_requests`], or `None` if the bytes are malformed.
+pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>, Vec<Option<Admission>>)> {
+    let ((timeout_ms, requests), rest): ((u64, Vec<_>), _) =
+        postcard::take_from_bytes(bytes).ok()?;
+    let clients = if rest.is_empty() {
+        vec![None; requests.len()]
+    } else {
+        postcard::from_bytes(rest).ok()?
+    };
+    if clients.len() == requests.len() { Some((timeout_ms, requests, clients)) } else { None }
 }
 
 /// Encodes a response, which has a result for each request.
@@ -413,17 +444,23 @@ pub async fn serve<Respond, Responding>(
     contacts: Arc<Contacts>,
     respond: Respond,
 ) where
-    Respond: Fn(ForwardRequest, Instant) -> Responding + Clone + Send + Sync + 'static,
+    Respond: Fn(ForwardRequest, Option<Admission>, Instant) -> Responding
+        + Clone
+        + Send
+        + Sync
+        + 'static,
     Responding: Future<Output = ForwardResult> + Send + 'static,
 {
     let serve_rpc = move |peer: NodeId, bytes: &[u8]| {
         contacts.heard(peer);
-        let (timeout_ms, requests) = decode_requests(bytes)?;
+        let (timeout_ms, requests, clients) = decode_requests(bytes)?;
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
 
         // The requests run concurrently, so that the leader can combine them into one log entry or
         // one keep-alive round.
-        let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
+        let requests = requests.into_iter().zip(clients);
+        let results =
+            join_all(requests.map(|(request, client)| respond(request, client, deadline)));
         Some(async move { encode_results(&results.await) })
     };
 

@@ -11,9 +11,11 @@
 //! | `TransferLead`         | [`MembershipChanger`]                       |
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_api::FailureReason;
-use tokio::time::{Instant, timeout_at};
+use quorate_table::Admission;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::admission::CommandAdmission;
 use super::forward::{ForwardReply, ForwardRequest, ForwardResult, NOT_LEADER};
@@ -24,7 +26,12 @@ use crate::raft::election::leadership::{KnownLeader, Leadership};
 use crate::raft::handles::RaftHandles;
 use crate::raft::lease::keep_alive::LeaseService;
 use crate::raft::replication::members::MembershipChanger;
-use crate::registry::CommandFailure;
+use crate::raft::state_machine::{PublishedState, StateView};
+use crate::registry::{CommandFailure, OUTDATED_ADMISSION};
+
+/// The interval at which a request that waits for a new leader's first entry checks that this node
+/// still has a quorum.
+const QUORUM_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// The parts that serve requests while this node leads. Every node has them, because any node may
 /// become the leader.
@@ -35,6 +42,7 @@ pub struct LeaderService {
     reads: Arc<Reads>,
     changer: Arc<MembershipChanger>,
     leadership: Arc<Leadership>,
+    view: StateView,
 }
 
 impl LeaderService {
@@ -53,21 +61,28 @@ impl LeaderService {
             leadership.clone(),
             *bugs,
         );
-        Self { admission, proposer, leases, reads, changer, leadership: leadership.clone() }
+        let leadership = leadership.clone();
+        Self { admission, proposer, leases, reads, changer, leadership, view: view.clone() }
     }
 
     /// Executes a request that a peer has forwarded. It is not forwarded again.
     pub async fn respond_to_peer(
         &self,
         request: ForwardRequest,
+        client: Option<Admission>,
         deadline: Instant,
     ) -> ForwardResult {
         let _permit = self.admission.admit_forwarded(&request)?;
-        self.respond(request, deadline).await
+        self.respond(request, client, deadline).await
     }
 
     /// Executes a request at this node, which is expected to be the leader.
-    pub async fn respond(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+    pub async fn respond(
+        &self,
+        request: ForwardRequest,
+        client: Option<Admission>,
+        deadline: Instant,
+    ) -> ForwardResult {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(NOT_LEADER);
         }
@@ -77,12 +92,16 @@ impl LeaderService {
         match request {
             ForwardRequest::Command { proposal } => {
                 let permit = self.admission.admit_to_log(&proposal, deadline).await?;
+                // The wait for the permit may have outlasted the client's access token.
+                self.check_admission(client, deadline).await?;
                 self.proposer.propose(proposal, permit, deadline).await.map(ForwardReply::Applied)
             }
             ForwardRequest::KeepAlive(request) => {
+                self.check_admission(client, deadline).await?;
                 Box::pin(self.leases.keep_alive(request, deadline)).await
             }
             ForwardRequest::TransferLead { to } => {
+                self.check_admission(client, deadline).await?;
                 let change = MembershipChange::Lead { node: to };
                 Box::pin(self.changer.make_change(change, deadline))
                     .await
@@ -98,6 +117,54 @@ impl LeaderService {
             ForwardRequest::Lease(lease) => {
                 let left = Box::pin(timeout_at(deadline, self.leases.time_left(&lease))).await;
                 left.unwrap_or(Err(CommandFailure::NotApplied(FailureReason::Timeout)))
+            }
+        }
+    }
+
+    /// Checks a client against the newest credentials, while this node leads (protocol T17).
+    pub async fn check_admission(
+        &self,
+        client: Option<Admission>,
+        deadline: Instant,
+    ) -> Result<(), CommandFailure> {
+        let Some(client) = client else { return Ok(()) };
+
+        // A new leader may have a revocation in its log that it has not applied yet.
+        let (leader, term) = self.leadership.current();
+        if leader == KnownLeader::ThisNode && self.view.now().applied_term() < term {
+            Box::pin(self.wait_for_first_entry(term, deadline)).await?;
+        }
+
+        if !self.view.now().table.credentials().uphold(&client) {
+            return Err(CommandFailure::NotApplied(OUTDATED_ADMISSION));
+        }
+        Ok(())
+    }
+
+    /// Waits until this node has applied the first entry of the term in which it leads.
+    async fn wait_for_first_entry(
+        &self,
+        term: u64,
+        deadline: Instant,
+    ) -> Result<(), CommandFailure> {
+        let is_applied = |state: &PublishedState| state.applied_term() >= term;
+        loop {
+            tokio::select! {
+                biased;
+                applied = self.view.wait_until(is_applied) => {
+                    return applied.map_err(CommandFailure::NotApplied);
+                }
+                () = sleep_until(deadline.min(Instant::now() + QUORUM_CHECK_PERIOD)) => {}
+            }
+
+            if self.leadership.current() != (KnownLeader::ThisNode, term) {
+                return Err(NOT_LEADER);
+            }
+            if !self.leadership.has_quorum() {
+                return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
+            }
+            if Instant::now() >= deadline {
+                return Err(CommandFailure::NotApplied(FailureReason::Timeout));
             }
         }
     }

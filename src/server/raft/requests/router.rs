@@ -144,7 +144,9 @@ impl Router {
                     Ok(respond_locally(request.clone(), options.deadline).await)
                 }
                 KnownLeader::Other(leader) => {
-                    self.forwarder.ask(leader, request, options.deadline).await
+                    self.forwarder
+                        .ask_for(options.admission, leader, request, options.deadline)
+                        .await
                 }
                 KnownLeader::Nobody => Err(RpcError::NotSent),
             }

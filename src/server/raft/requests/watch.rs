@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::state_pages::StatePages;
-use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
+use crate::feed::{Continuation, Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
 use crate::raft::election::status::{LeaderStatus, LeaderStatusReader, StatusChange};
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchLag, WatchStream};
 
@@ -86,7 +86,14 @@ impl WatchSource {
         if next < self.oldest_kept() {
             return Err(self.compacted_failure());
         }
-        Ok(self.new_watch(filter, next, Stage::Changes))
+
+        // No server sends a position inside a transaction, but an entry's revision may lie there.
+        let resumed_inside = match self.feed.get(next) {
+            Ok(event) => event.and_then(|event| event.continuation),
+            Err(Gone { replaced: false, .. }) => return Err(self.compacted_failure()),
+            Err(_) => None,
+        };
+        Ok(RaftWatch { resumed_inside, ..self.new_watch(filter, next, Stage::Changes) })
     }
 
     /// Watches the changes after this revision. If they have been compacted, the watch begins with
@@ -125,6 +132,7 @@ impl WatchSource {
             reader,
             leader_status: LeaderStatusReader::new(self.leader_status.clone()),
             unsent: VecDeque::new(),
+            resumed_inside: None,
             stage,
             // Send a progress message first, so that a watcher that is disconnected immediately has
             // a position to resume from. The message also says whether this node has a quorum.
@@ -140,6 +148,7 @@ impl WatchSource {
 ///   and no later change has been sent. A client that resumes there misses and repeats nothing.
 /// - A gap is never silent. If the history lacks changes that the watcher needs, the watcher gets a
 ///   resync or an overflow.
+/// - No position that is sent lies inside a transaction (protocol C25).
 pub struct RaftWatch {
     cluster: u32,
     /// This watch's cursor in the history, and its filter.
@@ -147,6 +156,8 @@ pub struct RaftWatch {
     leader_status: LeaderStatusReader,
     /// Events that were fetched but not sent yet. They directly precede the reader's position.
     unsent: VecDeque<Arc<FeedEvent<ChangeSet>>>,
+    /// The part of a transaction that the watcher already had when it resumed.
+    resumed_inside: Option<Continuation>,
     stage: Stage,
     /// The time at which the next progress message is due.
     progress_at: Instant,
@@ -186,15 +197,7 @@ impl WatchStream for RaftWatch {
 
     fn backlog(&self) -> Option<StreamBacklog> {
         let Stage::State(pages, pin) = &self.stage else { return None };
-
-        // A slow watcher keeps an old version of the table alive. That costs more memory with each
-        // later change, but never more than the whole table.
-        let table_bytes = pages.table.bytes();
-        let pin = Arc::downgrade(pin);
-        Some(Arc::new(move || {
-            let replaced = pin.upgrade().map_or(0, |pin| pin.replaced_weight());
-            replaced.saturating_mul(PINNED_FACTOR).min(table_bytes)
-        }))
+        Some(pinned_backlog(&pages.table, pin))
     }
 
     async fn next_item(&mut self) -> Option<WatchItem> {
@@ -251,11 +254,13 @@ impl RaftWatch {
                 return WatchStep::Send(without_position(WatchEvent::Stalled));
             }
             // Report the recovery immediately, without waiting for the progress interval.
-            Some(StatusChange::Recovered) => return WatchStep::Send(self.report_progress()),
+            Some(StatusChange::Recovered) => self.progress_at = Instant::now(),
             None => {}
         }
-        if Instant::now() >= self.progress_at {
-            return WatchStep::Send(self.report_progress());
+        if Instant::now() >= self.progress_at
+            && let Some(progress) = self.report_progress()
+        {
+            return WatchStep::Send(progress);
         }
 
         if let Some(item) = self.take_next_match() {
@@ -286,8 +291,15 @@ impl RaftWatch {
                 self.position().revision,
                 "events are numbered by revision"
             );
-            if let Some(item) = self.reader.select(&event, || self.position()) {
-                return Some(item);
+            let item = match self.resumed_inside {
+                _ if event.is_deferred => None,
+                Some(Continuation { last, earlier_changes }) if last == event.number => {
+                    self.reader.select_after(&event, earlier_changes, self.position())
+                }
+                _ => self.reader.select(&event, || self.position()),
+            };
+            if item.is_some() {
+                return item;
             }
         }
         None
@@ -303,16 +315,31 @@ impl RaftWatch {
         WatchMessage { event, position: Some(self.position()) }
     }
 
-    /// Returns a progress message, and schedules the next one.
-    fn report_progress(&mut self) -> WatchMessage {
+    /// Returns a progress message, and schedules the next one. Inside a transaction, the message
+    /// stays due until the watch has passed the last revision.
+    fn report_progress(&mut self) -> Option<WatchMessage> {
         // Changes that do not match the filter do not wake this watch. Move past them now, so that
         // the position in the message is recent.
         if self.unsent.is_empty() {
             self.reader.skip();
         }
 
+        // If the next event is gone, a resync follows, which has a position of its own.
+        let next = match self.unsent.front() {
+            Some(event) => Some(event.clone()),
+            None => match self.reader.feed().get(self.reader.next()) {
+                Ok(event) => event,
+                Err(gone) if gone.first > self.reader.next() => return None,
+                Err(_) => None,
+            },
+        };
+        if next.is_some_and(|event| event.continuation.is_some()) {
+            return None;
+        }
+
         self.progress_at = Instant::now() + self.progress_period;
-        self.with_position(WatchEvent::Progress { quorum: Some(self.leader_status.has_quorum()) })
+        let quorum = Some(self.leader_status.has_quorum());
+        Some(self.with_position(WatchEvent::Progress { quorum }))
     }
 
     /// Skips to the end of the history, and returns the resync message. The linearizable read with
@@ -336,6 +363,17 @@ impl RaftWatch {
         self.unsent.clear();
         without_position(WatchEvent::Overflow)
     }
+}
+
+/// Returns the memory that a slow reader of an old version of the table keeps alive. It grows with
+/// each later change, but never beyond the whole table.
+pub fn pinned_backlog(table: &Table, pin: &Arc<StatePin<ChangeSet>>) -> StreamBacklog {
+    let table_bytes = table.bytes();
+    let pin = Arc::downgrade(pin);
+    Arc::new(move || {
+        let replaced = pin.upgrade().map_or(0, |pin| pin.replaced_weight());
+        replaced.saturating_mul(PINNED_FACTOR).min(table_bytes)
+    })
 }
 
 fn without_position(event: WatchEvent) -> WatchMessage {

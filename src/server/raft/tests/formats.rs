@@ -17,7 +17,7 @@ use quorate_api::{
     ConflictRecord, Contender, DeleteOutcome, Entry, FailureReason, Holder, KeepAliveReply,
     Outcome, Rejection, Revision, Role, Token, UnixMillis,
 };
-use quorate_table::{CommandResult, Proposal};
+use quorate_table::{Admission, CommandResult, Proposal, Rights};
 use test_kit::golden::Golden;
 use test_kit::{text, variants};
 
@@ -110,6 +110,26 @@ fn results_of_version_4_have_their_golden_bytes() {
 }
 
 /// All other messages are as version 3 has introduced them.
+#[test]
+fn admissions_of_version_5_have_their_golden_bytes_where_version_4_ignores_them() {
+    let rights = Rights::none(text("team")).digest();
+    let admission = Admission { generation: 2, token: Some(*b"abcdef"), rights: Some(rights) };
+    let requests = vec![ForwardRequest::ReadIndex; 3];
+    let clients = vec![Some(admission), None, Some(Admission::default())];
+    let encode = |(budget_ms, requests, clients): &(u64, Vec<ForwardRequest>, Vec<_>)| {
+        forward::encode_requests(*budget_ms, &Vec::from_iter(requests), clients).to_vec()
+    };
+    let message = (2_000, requests, clients);
+
+    let (_, requests): (u64, Vec<ForwardRequest>) =
+        postcard::from_bytes(&encode(&message)).unwrap();
+    assert_eq!(requests.len(), 3);
+
+    let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", 5);
+    golden.values([("requests with admissions", message)], encode, forward::decode_requests);
+    golden.check();
+}
+
 #[test]
 fn messages_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", 3);
@@ -236,9 +256,10 @@ fn add_forwarded_requests(golden: &mut Golden) {
     });
 
     // Each case is a message with one request and a time budget of two seconds.
-    let requests = requests.into_iter().map(|(label, request)| (label, (2_000, vec![request])));
-    let encode = |(budget_ms, requests): &(u64, Vec<ForwardRequest>)| {
-        forward::encode_requests(*budget_ms, &requests.iter().collect::<Vec<_>>()).to_vec()
+    let requests =
+        requests.into_iter().map(|(label, request)| (label, (2_000, vec![request], vec![None])));
+    let encode = |(budget_ms, requests, clients): &(u64, Vec<ForwardRequest>, Vec<_>)| {
+        forward::encode_requests(*budget_ms, &requests.iter().collect::<Vec<_>>(), clients).to_vec()
     };
     golden.values(requests, encode, forward::decode_requests);
 

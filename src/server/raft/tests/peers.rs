@@ -366,7 +366,7 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
     let two = transport(2).await;
 
     // The leader replies with the number of leases that it has received, in place of a revision.
-    let response = |ask: ForwardRequest, _| {
+    let response = |ask: ForwardRequest, _, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
         std::future::ready(Ok(ForwardReply::KeptAlive {
             leases: Vec::new(),

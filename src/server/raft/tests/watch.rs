@@ -256,3 +256,43 @@ async fn m4_a_watcher_gets_no_more_of_a_state_whose_changes_were_dropped() {
     publish(&watches, 1..=100);
     assert_eq!(watch.next().await.unwrap().event, WatchEvent::Overflow);
 }
+
+/// Publishes a transaction whose revisions register the names that `publish` gives them.
+fn publish_transaction(watches: &WatchSource, revisions: std::ops::RangeInclusive<u64>) {
+    let name = |revision: u64| if revision.is_multiple_of(10) { "ten" } else { "other" };
+    let sets = Vec::from_iter(revisions.map(|revision| event(revision, name(revision))));
+    watches.feed.append_transaction(sets.into_iter());
+    watches.feed.publish();
+}
+
+#[tokio::test]
+async fn c25_a_transaction_is_one_event_from_any_position_and_no_progress_lies_inside_it() {
+    // The transaction is longer than what a watch fetches at a time.
+    let (watches, _leader_status) = node(5, 5000);
+    publish_transaction(&watches, 6..=205);
+    let watches = WatchSource { progress_period: Duration::from_micros(200), ..watches };
+    let nothing = Filter { names: vec!["none".parse().unwrap()], ..Filter::default() };
+
+    for (filter, step) in [(Filter::default(), 1), (tens(), 10), (nothing, 1000)] {
+        for position in [5, 6, 100, 200, 204] {
+            let mut watch = watches.watch_after(position, filter.clone()).unwrap();
+            let mut events = Vec::new();
+            loop {
+                let message = watch.next().await.unwrap();
+                assert!([at(5), at(205)].contains(&message.position), "{message:?}");
+                if let WatchEvent::Change(set) = message.event {
+                    let entries = set.changes.iter().filter_map(Change::entry);
+                    events.push(Vec::from_iter(entries.map(|entry| entry.revision.clone())));
+                }
+                if message.position == at(205) {
+                    break;
+                }
+            }
+
+            let expected = (position + 1..=205).filter(|revision| revision % step == 0);
+            let expected = Vec::from_iter(expected.map(Revision::Cp));
+            assert_eq!(events.concat(), expected, "after {position}");
+            assert!(events.len() <= 1, "after {position}");
+        }
+    }
+}

@@ -49,7 +49,7 @@ fn optional_text<T: DeserializeOwned>(value: Option<&str>) -> Result<Option<T>, 
 
 /// Returns the metadata as a record has it, which omits the empty object.
 fn meta_text(meta: &Meta) -> Option<&str> {
-    if *meta == Meta::empty() { None } else { Some(meta.as_str()) }
+    if *meta == Meta::empty() { None } else { Some(meta.or_empty()) }
 }
 
 fn meta_of(value: Option<&str>) -> Result<Meta, Damage> {

@@ -118,6 +118,8 @@ proptest! {
             let mut table = table.clone();
             let mut events = Events::default();
             let results = table.apply_log_command(&write.into(), &mut events);
+            // Only a guarded write is a transaction, which the conformance tests check.
+            events.transactions.clear();
             (table, events, results)
         };
 

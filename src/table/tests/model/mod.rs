@@ -1,5 +1,5 @@
-//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24 and H11. It has no
-//! indexes, and keeps every version of everything, so it can say what was true at any revision.
+//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24, C25 and H11. It has
+//! no indexes, and keeps every version of everything, so it can say what was true at any revision.
 //!
 //! This file has the state and its queries, [`writes`] the commands of clients, and [`leases`] the
 //! ends of leases.
@@ -8,6 +8,7 @@ mod leases;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use quorate_api::{
     Change, CredentialName, EndReason, Entry, Holder, LeaseId, LeaseInfo, LeaseTerms, Outcome,
@@ -90,6 +91,8 @@ pub struct Model {
     first_revision: u64,
     /// The changes of each revision.
     changes: Vec<Vec<Change>>,
+    /// For the last revision of each transaction, its first one.
+    transactions: BTreeMap<u64, u64>,
 }
 
 /// Queries.
@@ -101,6 +104,14 @@ impl Model {
     /// Returns the changes of a revision, with all of their metadata and without a cause.
     pub fn changes(&self, revision: u64) -> &[Change] {
         &self.changes[(revision - self.first_revision) as usize - 1]
+    }
+
+    /// Returns the revisions that readers see together with this one.
+    pub fn transaction_of(&self, revision: u64) -> RangeInclusive<u64> {
+        match self.transactions.range(revision..).next() {
+            Some((&last, &first)) if first <= revision => first..=last,
+            _ => revision..=revision,
+        }
     }
 
     /// Returns an entry, even if it is a hidden member.

@@ -14,6 +14,7 @@ impl Model {
         let fenced = write.epoch.as_ref().and_then(|epoch| self.record_epoch(epoch, by).err());
         let aborted = self.check_guards(write, fenced.as_ref()).err();
 
+        let first = self.revision() + 1;
         let apply = |(index, command)| {
             let before = self.revision();
             let outcome = match &aborted {
@@ -31,7 +32,12 @@ impl Model {
                 has_changed_table: revision > before,
             }
         };
-        write.commands.iter().enumerate().map(apply).collect()
+        let applied = write.commands.iter().enumerate().map(apply).collect();
+
+        if write.guards.is_some() && self.revision() > first {
+            self.transactions.insert(self.revision(), first);
+        }
+        applied
     }
 
     fn apply_command(

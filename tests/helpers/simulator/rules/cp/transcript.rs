@@ -331,7 +331,7 @@ impl Conversation {
 
     fn forward(&mut self, frame: &Frame, sent: EventTime) -> Option<(Message, Message)> {
         let (id, bytes) = frame.payload.split_first_chunk()?;
-        let (timeout_ms, requests) = decode_requests(bytes)?;
+        let (timeout_ms, requests, _) = decode_requests(bytes)?;
         let connection = frame.connection.clone();
         let received = OnceLock::new();
         let forward = Arc::new(Forward { connection, timeout_ms, requests, sent, received });

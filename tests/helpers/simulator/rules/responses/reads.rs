@@ -6,8 +6,8 @@ use std::fmt::Debug;
 
 use anyhow::{Context, ensure};
 use quorate_api::{
-    Entry, EntryBody, Holder, LeaseId, Mode, Page, Query, QueryResult, Rejection, Token, batch,
-    committed, lease, read,
+    Entry, EntryBody, Holder, LeaseId, Meta, Mode, Page, Query, QueryResult, Rejection, Token,
+    batch, committed, lease, read, rows,
 };
 use quorate_table::model::{Key, Model};
 use ring::digest::{SHA256, digest};
@@ -63,8 +63,12 @@ impl Reading<'_> {
         self.response.request.parameter(name)
     }
 
+    fn has_flag(&self, header: &str) -> bool {
+        header_flag(&self.response.request, header) == Some(true)
+    }
+
     fn shows_hidden(&self) -> bool {
-        header_flag(&self.response.request, "quorate-hidden") == Some(true)
+        self.has_flag("quorate-hidden")
     }
 
     /// Returns an entry as this response has to show it, unless it is hidden. Only a lookup has
@@ -72,7 +76,10 @@ impl Reading<'_> {
     fn shown(&self, entry: &Entry, is_lookup: bool) -> Option<Entry> {
         let has_large =
             header_flag(&self.response.request, "quorate-large-meta").unwrap_or(is_lookup);
-        let entry = if has_large { entry.clone() } else { without_large_meta(entry) };
+        let mut entry = if has_large { entry.clone() } else { without_large_meta(entry) };
+        if self.parameter("meta") == Some("false") {
+            entry.meta = Meta::omitted();
+        }
         (!entry.hidden || self.shows_hidden()).then_some(entry)
     }
 
@@ -119,7 +126,17 @@ impl Reading<'_> {
     }
 
     fn listed(&self, query: &Query) -> anyhow::Result<QueryResult> {
-        Ok(read::query_result(Mode::Cp, query, &self.response.content.body)?)
+        let body = &self.response.content.body;
+        if !self.has_flag("quorate-rows")
+            || matches!(query, Query::Groups { .. } | Query::Leases { .. })
+        {
+            return Ok(read::query_result(Mode::Cp, query, body)?);
+        }
+
+        let mut decoder = rows::RowDecoder::default();
+        let entries = decoder.push(Mode::Cp, body)?;
+        decoder.finish()?;
+        Ok(QueryResult::Entries { entries, next: None })
     }
 
     fn names(&self) -> anyhow::Result<()> {
@@ -215,7 +232,11 @@ impl Reading<'_> {
         all: impl Iterator<Item = (&'a str, &'a T)>,
     ) -> anyhow::Result<()> {
         let limit = self.parameter("limit").map_or(Ok(DEFAULT_LIMIT), str::parse)?;
-        ensure!(listed.len() <= limit, "the page is longer than its limit");
+        if self.has_flag("quorate-whole") || self.has_flag("quorate-rows") {
+            ensure!(next.is_none(), "a whole list has a further page (protocol C25)");
+        } else {
+            ensure!(listed.len() <= limit, "the page is longer than its limit");
+        }
 
         let prefix = self.parameter("prefix").unwrap_or_default();
         let after = self.parameter("after");

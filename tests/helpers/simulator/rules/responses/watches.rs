@@ -1,5 +1,6 @@
 //! A watch sends the state of one revision, and then every change that its filter selects, exactly
-//! once and in order. Only `resync` may skip changes (protocol C1, C10 and M4).
+//! once and in order. Only `resync` may skip changes, and a transaction is one event (protocol C1,
+//! C10, C25 and M4).
 
 use std::collections::BTreeMap;
 
@@ -48,6 +49,14 @@ impl OpenWatch {
         let Some(message) = committed::decode(read)? else { return Ok(()) };
         let revision = id.as_deref().and_then(revision_of);
 
+        if let Some(revision) = revision {
+            let transaction = model.transaction_of(revision);
+            ensure!(
+                revision == *transaction.end(),
+                "that is inside {transaction:?} (protocol C25)"
+            );
+        }
+
         match (message.event, revision) {
             (WatchEvent::State(entries), _) => self.state.extend(entries),
             (WatchEvent::Synced, Some(revision)) => self.check_state(model, request, revision)?,
@@ -55,8 +64,12 @@ impl OpenWatch {
                 self.check_nothing_skipped(model, request, revision)?;
             }
             (WatchEvent::Change(set), Some(revision)) => {
-                self.check_nothing_skipped(model, request, revision - 1)?;
-                let expected = selected(request, model.changes(revision));
+                // A watch may have resumed inside the transaction.
+                let before = *model.transaction_of(revision).start() - 1;
+                let before = before.max(self.position.unwrap_or(0).min(revision - 1));
+                self.check_nothing_skipped(model, request, before)?;
+                let changes = (before + 1..=revision).map(|revision| model.changes(revision));
+                let expected = Vec::from_iter(changes.flat_map(|it| selected(request, it)));
                 let of_entries = set.changes.iter().filter(|change| change.entry().is_some());
                 let sent = of_entries.map(as_sent);
                 ensure!(

@@ -249,7 +249,11 @@ fn take_events(response: &Arc<Response>, bytes: &mut Vec<u8>, events: &mut Vec<E
     for text in complete.split("\n\n") {
         let field = |name| Some(text.lines().find_map(|it| it.strip_prefix(name))?.to_owned());
         // A comment only keeps the connection alive.
-        let Some(data) = field("data: ") else { continue };
+        let lines = Vec::from_iter(text.lines().filter_map(|it| it.strip_prefix("data: ")));
+        if lines.is_empty() {
+            continue;
+        }
+        let data = lines.join("\n");
         let name = field("event: ").unwrap_or_default();
         let event = StreamEvent { response: response.clone(), id: field("id: "), name, data };
         events.push(Event::StreamEventSent(Arc::new(event)));

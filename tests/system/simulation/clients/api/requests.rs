@@ -182,7 +182,7 @@ impl RequestSource {
     }
 
     /// Returns a value for an input, or `None` if no response has provided one yet.
-    fn value(&mut self, Feature { mode, path, .. }: Feature, name: &str) -> Option<Value> {
+    fn value(&mut self, Feature { mode, method, path, .. }: Feature, name: &str) -> Option<Value> {
         let random = &mut self.random;
         let key = format!("{PREFIX}-{}-", self.count / REQUESTS_PER_KEY);
         let learned = |field| self.learned.get(field);
@@ -195,6 +195,7 @@ impl RequestSource {
             "names" => json!([PREFIX, format!("{key}0"), format!("{key}1")]),
             "group" | "group_prefix" => json!(PREFIX),
             "owner" | "message" => json!(pick(random, &["alice", "bob"])),
+            "meta" if method == "get" => json!(random.random::<bool>()),
             "meta" => {
                 let may_be_large = mode == Mode::Cp && path.contains("/names/");
                 let longest = if may_be_large { META_LEN_MAX } else { 0 };
@@ -250,6 +251,7 @@ impl RequestSource {
             "takeover" | "initial" | "dry_run" | "allow_unsure" | "quorate-heartbeats" => {
                 json!(true)
             }
+            "quorate-whole" | "quorate-rows" => json!(true),
             _ => panic!("{path} has the new input {name}: give it a value here"),
         })
     }
