@@ -8,8 +8,8 @@
 //! A function that prints a whole response returns the command's exit code.
 
 use quorate_api::{
-    Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, LeaseStatus, Mode, Outcome,
-    Problem, Provenance, Query, QueryResult, Rejection, Reply, Revision, lease, write,
+    Action, Code, Condition, DeleteOutcome, Entry, Holder, LeaseInfo, LeaseStatus, Meta, Mode,
+    Outcome, Problem, Provenance, Query, QueryResult, Rejection, Reply, Revision, lease, write,
 };
 use quorate_process::shell_word;
 use unicode_width::UnicodeWidthStr;
@@ -87,7 +87,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
             "{}, fencing token {}; metadata is {}",
             describe(entry),
             entry.token,
-            entry.meta.as_str()
+            meta_text(&entry.meta)
         ),
         Outcome::LeaseCreated { lease, ttl_ms } => println!("lease {lease}, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => {
@@ -214,8 +214,12 @@ fn entry_row(entry: &Entry) -> Vec<String> {
         entry.token.to_string(),
         server,
         write::time(entry.since).to_string(),
-        entry.meta.as_str().to_owned(),
+        meta_text(&entry.meta).to_owned(),
     ]
+}
+
+pub(super) fn meta_text(meta: &Meta) -> &str {
+    if meta.is_omitted() { "(omitted)" } else { meta.as_str() }
 }
 
 /// Prints a lease, and a page of the names and memberships that are bound to it.

@@ -24,6 +24,7 @@ use crate::transport::call::{Call, Resend, Target};
 use crate::transport::endpoint::{UrlError, without_secrets};
 use crate::transport::env::ClientEnv;
 use crate::transport::failover::{Attempt, Attempts, LeaderHint, Rounds, ServerPosition, Servers};
+use crate::transport::holdings::Holdings;
 use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::reload::Source;
 use crate::transport::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
@@ -62,6 +63,7 @@ pub struct Client {
     servers: Arc<Servers>,
     /// The server that the calls of a busy client try first instead.
     pub(crate) leader_hint: Arc<LeaderHint>,
+    pub(crate) holdings: Arc<Holdings>,
     mode: Mode,
     options: CallOptions,
     rounds: Rounds,
@@ -74,6 +76,10 @@ impl Client {
     /// Sends a request to one server after another, until one returns a result or the timeout
     /// expires.
     pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
+        let held = call
+            .guarded
+            .and_then(|(guards, actions)| self.holdings.lease_of_write(guards, actions));
+        let call = Call { lease: call.lease.or(held.as_deref()), ..call };
         let (value, _) = self.call_preferring_leader(call).await?;
         Ok(value)
     }
@@ -146,6 +152,9 @@ impl Client {
 
     /// Executes commands as a transaction in `cp`, and returns their outcomes. If a guard does not
     /// hold, or a command is rejected, nothing is applied, and the error is [`Error::Rejected`].
+    ///
+    /// If a guard has the fencing token of a name that this client holds, a write with an unknown
+    /// outcome is never applied after a later one.
     pub async fn execute_if(
         &self,
         guards: &[Guard],
@@ -161,41 +170,57 @@ impl Client {
     pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {
         let deadline = deadline_in(self.options.timeout);
         let (reply, server) = self.call_preferring_leader(Call::query(self.mode, query)).await?;
-
-        // `may_delay_request` counts the search, and lets only an occasional request make one.
-        if is_sure(&reply) || !self.servers.may_delay_request() {
+        if is_sure(&reply) {
             return Ok(reply);
+        }
+        Ok(self.move_to_sure_server(server, query, deadline).await.unwrap_or(reply))
+    }
+
+    /// Briefly asks the other servers, and returns the reply of one that is sure.
+    async fn move_to_sure_server(
+        &self,
+        unsure: ServerPosition,
+        query: &Query,
+        deadline: Instant,
+    ) -> Option<Reply<QueryResult>> {
+        // `may_delay_request` counts the search, and lets only an occasional request make one.
+        if !self.servers.may_delay_request() {
+            return None;
         }
 
         let left = deadline.saturating_duration_since(Instant::now());
         let timeout = BRIEF_SEARCH_TIMEOUT.min(left);
         let options = CallOptions { timeout, ..self.options.clone() };
-        match search::ask_others(&self.servers, server, query, &options, is_sure).await {
-            Some((sure_reply, sure_server)) => {
-                self.servers.move_on(server, sure_server, MoveReason::Unsure);
-                Ok(sure_reply)
-            }
-            None => Ok(reply),
-        }
+        let (reply, sure) =
+            search::ask_others(&self.servers, unsure, query, &options, is_sure).await?;
+        self.servers.move_on(unsure, sure, MoveReason::Unsure);
+        Some(reply)
     }
 
-    /// Runs a query, and follows a list to its end, regardless of its `limit`. Each page has its
-    /// own timeout. The reply has the first page's revision, and is sure only if all pages are.
+    /// Runs a query, and returns a list to its end, regardless of its `limit`. In `cp`, the list
+    /// shows one revision. The timeout applies to its beginning, and to each of its further parts.
     pub async fn query_all(&self, mut query: Query) -> Result<Reply<QueryResult>, Error> {
-        if let Some(page) = query.page_mut() {
-            page.limit = PAGE_LIMIT_MAX;
-        }
+        let Some(page) = query.page_mut() else { return self.query(&query).await };
+        page.limit = PAGE_LIMIT_MAX;
 
-        let mut all = self.query(&query).await?;
-        while let Some(next) = all.value.next()
-            && let Some(page) = query.page_mut()
-        {
-            page.after = Some(next.to_owned());
-            let reply = self.query(&query).await?;
-            all.value = all.value.followed_by(reply.value);
-            all.provenance = all.provenance.followed_by(reply.provenance);
+        // A list that is cut off begins again, once for each server that may have failed.
+        let mut retries_left = self.servers.count();
+        loop {
+            let deadline = deadline_in(self.options.timeout);
+            let (mut reply, server) = self.call_at(Call::whole_list(self.mode, &query)).await?;
+            if !is_sure(&reply)
+                && self.move_to_sure_server(server, &query, deadline).await.is_some()
+            {
+                reply = self.call(Call::whole_list(self.mode, &query)).await?;
+            }
+
+            let Reply { value: parts, revision, provenance } = reply;
+            match parts.collect(self.options.timeout).await {
+                Ok(value) => return Ok(Reply { value, revision, provenance }),
+                Err(error) if error.is_transient() && retries_left > 0 => retries_left -= 1,
+                Err(error) => return Err(error),
+            }
         }
-        Ok(all)
     }
 
     /// Starts the attempts of one request, whose deadline is `timeout` from now.
@@ -221,7 +246,7 @@ impl Client {
     }
 }
 
-fn is_sure(reply: &Reply<QueryResult>) -> bool {
+fn is_sure<T>(reply: &Reply<T>) -> bool {
     Standing::of(&reply.provenance) == Standing::Sure
 }
 
@@ -272,7 +297,8 @@ impl Client {
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_access_token(&self, token: &AccessToken) -> Self {
         let servers = Arc::new(self.servers.with_access_token(token));
-        Self { servers, leader_hint: Arc::default(), ..self.clone() }
+        // Another credential may not send the epochs of this client's leases.
+        Self { servers, leader_hint: Arc::default(), holdings: Arc::default(), ..self.clone() }
     }
 
     /// Sets the timeout of a request, including all retries.
@@ -298,6 +324,13 @@ impl Client {
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_hidden(&self) -> Self {
         self.with_options(CallOptions { include_hidden: true, ..self.options.clone() })
+    }
+
+    /// Leaves the metadata out of lists of names and members, where it is then
+    /// [omitted](quorate_api::Meta::is_omitted).
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn without_meta(&self) -> Self {
+        self.with_options(CallOptions { omits_meta: true, ..self.options.clone() })
     }
 
     /// `ap`: makes each write wait until this many nodes have stored it. If fewer do, the
@@ -544,6 +577,7 @@ impl ClientBuilder {
         Ok(Client {
             servers: Arc::new(servers),
             leader_hint: Arc::default(),
+            holdings: Arc::default(),
             mode,
             options,
             rounds,

@@ -95,6 +95,14 @@ impl Client {
     pub async fn names(&self, page: Page) -> Result<ListPage<Entry>, Error> {
         page_of_entries(self.query(&Query::Names { page }).await?)
     }
+
+    /// Lists all names that begin with a prefix, in byte order. In `cp`, they show one revision.
+    pub async fn all_names(&self, prefix: &str) -> Result<Listing<Entry>, Error> {
+        let page = Page { prefix: prefix.to_owned(), ..Page::default() };
+        let ListPage { items, is_sure, .. } =
+            page_of_entries(self.query_all(Query::Names { page }).await?)?;
+        Ok(Listing { items, is_sure })
+    }
 }
 
 /// Groups.
@@ -142,8 +150,7 @@ impl Client {
         page_of_entries(self.query(&query).await?)
     }
 
-    /// Lists all members of a group. A member that joins or leaves between two pages may be
-    /// missing.
+    /// Lists all members of a group. In `cp`, they show one revision.
     pub async fn all_members(&self, group: impl IntoIdent<Group>) -> Result<Listing<Entry>, Error> {
         let group = ident(group)?;
         let query = Query::Members { group: group.clone(), page: Page::default(), node: None };
@@ -159,13 +166,15 @@ impl Client {
 
     /// Lists a page of the groups that have members, with the number of members.
     pub async fn groups(&self, page: Page) -> Result<ListPage<GroupCount>, Error> {
-        let reply = self.query(&Query::Groups { page }).await?;
-        match reply.value {
-            QueryResult::Groups { groups, next } => {
-                Ok(ListPage::new(groups, next, reply.revision, reply.provenance))
-            }
-            other => Err(unexpected_result(other)),
-        }
+        page_of_groups(self.query(&Query::Groups { page }).await?)
+    }
+
+    /// Lists all groups that have members and begin with a prefix. In `cp`, they show one revision.
+    pub async fn all_groups(&self, prefix: &str) -> Result<Listing<GroupCount>, Error> {
+        let page = Page { prefix: prefix.to_owned(), ..Page::default() };
+        let ListPage { items, is_sure, .. } =
+            page_of_groups(self.query_all(Query::Groups { page }).await?)?;
+        Ok(Listing { items, is_sure })
     }
 }
 
@@ -323,11 +332,11 @@ impl<T> ListPage<T> {
     }
 }
 
-/// All pages of a list. It dereferences to its items.
+/// A whole list. It dereferences to its items.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Listing<T> {
-    /// The items of all pages, in order.
+    /// The items, in order.
     pub items: Vec<T>,
     /// False if the list comes from an `ap` server that has just started or is partitioned. You can
     /// use the items, but do not conclude that other entries are gone.
@@ -417,6 +426,16 @@ fn page_of_entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> 
     match reply.value {
         QueryResult::Entries { entries, next } => {
             Ok(ListPage::new(entries, next, reply.revision, reply.provenance))
+        }
+        other => Err(unexpected_result(other)),
+    }
+}
+
+/// Narrows the reply to a list of groups.
+fn page_of_groups(reply: Reply<QueryResult>) -> Result<ListPage<GroupCount>, Error> {
+    match reply.value {
+        QueryResult::Groups { groups, next } => {
+            Ok(ListPage::new(groups, next, reply.revision, reply.provenance))
         }
         other => Err(unexpected_result(other)),
     }

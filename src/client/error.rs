@@ -193,7 +193,7 @@ pub enum Cause {
     #[error("cannot read the response: {0}")]
     InvalidResponse(String),
     /// The servers lack a feature that the request needs.
-    #[error("too old for this client: run `quorate cluster upgrade` on 0.7.0 or later")]
+    #[error("too old for this request: upgrade the servers, and run `quorate cluster upgrade`")]
     Outdated,
 }
 

@@ -99,6 +99,7 @@ pub use crate::recipes::shards::{Shard, Shards};
 pub use crate::transport::access::{Access, AccessToken, TlsIdentity};
 pub use crate::transport::call::Call;
 pub use crate::transport::endpoint::UrlError;
+pub use crate::transport::list_stream::ListStream;
 pub use crate::transport::options::CallOptions;
 pub use crate::transport::server_client::ServerClient;
 pub use crate::watches::local_copy::LocalCopy;

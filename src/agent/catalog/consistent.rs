@@ -2,7 +2,7 @@
 //!
 //! The result is a temporary copy, so that the query is rendered by the same code as any other.
 
-use quorate_api::{PAGE_LIMIT_MAX, Page};
+use quorate_api::{Filter, Group};
 use quorate_client::{Call, Client, Error};
 
 use super::demand::Subscription;
@@ -21,26 +21,34 @@ pub(crate) async fn read_groups(
     let mut state =
         CatalogState::new(Subscription { has_all_groups: true, ..Subscription::default() });
 
-    // Even one service needs the whole list of groups, because their names may differ in case.
-    let mut page = Page { limit: PAGE_LIMIT_MAX, ..Page::default() };
-    loop {
-        let groups = client.groups(page.clone()).await?;
-        for listed in groups.items {
-            let name = listed.group.as_str();
-            let is_queried = service.is_none_or(|service| service.eq_ignore_ascii_case(name));
-            if is_queried && scope.watches_group(name) {
-                for entry in client.all_members(listed.group).await? {
-                    state.insert(&entry);
-                }
-            }
+    // One read has all groups, so that a transaction cannot move an instance between two reads.
+    let filter = match service {
+        Some(service) => {
+            Filter { groups: spellings(client, &scope, service).await?, ..Filter::default() }
         }
-
-        let Some(next) = groups.next else { break };
-        page.after = Some(next);
+        None => Filter { group_prefixes: scope.watched.clone(), ..Filter::default() },
+    };
+    let entries = match &filter.groups[..] {
+        [] if service.is_some() => Vec::new(),
+        // Unlike a state, a short list needs no connection of its own.
+        [group] => client.all_members(group).await?.items,
+        _ => client.state(filter).await?,
+    };
+    for entry in &entries {
+        state.insert(entry);
     }
 
     // The copy is complete and current, so it may report a service as absent.
     state.mark_complete(&scope);
     state.set_stale_reason(None);
     Ok(state)
+}
+
+/// Returns the watched groups whose names differ from a service's only in case.
+async fn spellings(client: &Client, scope: &Scope, service: &str) -> Result<Vec<Group>, Error> {
+    let groups = client.all_groups("").await?.into_iter().map(|listed| listed.group);
+    let is_spelling = |group: &Group| {
+        service.eq_ignore_ascii_case(group.as_str()) && scope.watches_group(group.as_str())
+    };
+    Ok(groups.filter(is_spelling).collect())
 }

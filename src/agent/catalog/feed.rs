@@ -43,6 +43,9 @@ pub(super) struct Feed {
     /// True if the copy may have entries that the watch has dropped, or has replaced with equal
     /// ones.
     has_leftovers: bool,
+    /// The differences of a state that was read again, until they are written. They usually wait
+    /// for [`Feed::confirm`], so that no query sees the new entries together with the leftovers.
+    differences: Option<ChangeSet>,
 }
 
 impl Feed {
@@ -60,6 +63,7 @@ impl Feed {
             followed,
             subscription,
             has_leftovers: true,
+            differences: None,
         }
     }
 
@@ -71,22 +75,35 @@ impl Feed {
                     state.insert(entry);
                 }
             }),
+            // A watch that has read its state again reports the differences, without a position.
+            // That state may be another cluster's, so its deletions are deferred.
+            WatchUpdate::Change(set) if self.watch.position().is_none() => {
+                self.write_differences();
+                self.differences = Some(set.clone());
+                self.has_leftovers = true;
+            }
             WatchUpdate::Change(set) => {
-                // A watch that has read its state again reports the differences, without a
-                // position. That state may be another cluster's, so its deletions are deferred.
-                let defers_deletions = self.watch.position().is_none();
-                self.catalog.change(|state| apply_changes(state, set, defers_deletions));
-                self.has_leftovers |= defers_deletions;
-
-                // Wake the blocking queries for keys. Sending fails only if no query waits.
-                for subject in set.changes.iter().filter_map(Change::subject) {
-                    if let Subject::Name(name) = subject {
-                        let _ = self.catalog.names.send(name.clone());
-                    }
-                }
+                self.catalog.change(|state| apply_changes(state, set, false));
+                self.wake_key_queries(set);
             }
             WatchUpdate::Reloading => self.has_leftovers = true,
             _ => {}
+        }
+    }
+
+    /// Writes the new and changed entries of a state that cannot be confirmed yet.
+    pub fn write_differences(&mut self) {
+        let Some(set) = self.differences.take() else { return };
+        self.catalog.change(|state| apply_changes(state, &set, true));
+        self.wake_key_queries(&set);
+    }
+
+    fn wake_key_queries(&self, set: &ChangeSet) {
+        for subject in set.changes.iter().filter_map(Change::subject) {
+            if let Subject::Name(name) = subject {
+                // Sending fails only if no query waits.
+                let _ = self.catalog.names.send(name.clone());
+            }
         }
     }
 
@@ -95,10 +112,14 @@ impl Feed {
     pub fn confirm(&mut self, stale_reason: Option<StaleReason>) {
         self.widening_deadline = None;
         let has_leftovers = std::mem::take(&mut self.has_leftovers);
+        let differences = self.differences.take();
 
         // One lock covers all of this, so that no query sees a current copy with leftovers.
         let has_progressed = self.catalog.change(|state| {
             let has_progressed = state.has_fault() || state.demand.loaded != self.subscription;
+            if let Some(set) = &differences {
+                apply_changes(state, set, true);
+            }
             if has_leftovers {
                 state.retain(self.watch.entries());
             }
@@ -112,6 +133,10 @@ impl Feed {
             state.set_stale_reason(stale_reason);
             has_progressed
         });
+
+        if let Some(set) = &differences {
+            self.wake_key_queries(set);
+        }
 
         // Wake whoever waits for a new part, or for the end of a fault.
         if has_progressed {

@@ -182,6 +182,11 @@ impl Follower {
         progress: &mut Receiver<()>,
         checked_stream: u64,
     ) -> Result<(), String> {
+        // The state is complete, and yet it was not confirmed.
+        if feed.watch.position().is_some() {
+            feed.write_differences();
+        }
+
         let is_synced = feed.watch.is_synced();
         let is_scope_checked = checked_stream == feed.watch.streams();
         tokio::select! {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Group, PAGE_LIMIT_MAX, Page, Query, QueryResult};
+use quorate_api::{Group, Page};
 use quorate_client::Client;
 use tokio::time::sleep;
 
@@ -47,27 +47,17 @@ pub(super) async fn refresh_list(client: &Client, catalog: &Catalog) {
     }
 }
 
-/// Reads the names of all groups under these prefixes, page by page.
+/// Reads the names of all groups under these prefixes.
 async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>, String> {
     let mut list = Vec::new();
     for prefix in prefixes {
-        let mut page = Page { prefix, after: None, limit: PAGE_LIMIT_MAX };
-        loop {
-            let query = Query::Groups { page: page.clone() };
-            let reply = client.query(&query).await.map_err(|error| error.to_string())?;
+        let groups = client.all_groups(&prefix).await.map_err(|error| error.to_string())?;
 
-            // An `ap` server that has just started, or was partitioned, may not know all groups.
-            if reply.provenance.is_sure == Some(false) {
-                return Err("the server is unsure".to_owned());
-            }
-            let QueryResult::Groups { groups, next } = reply.value else {
-                return Err("the response is not a list of groups".to_owned());
-            };
-            list.extend(groups.into_iter().map(|count| count.group));
-
-            let Some(next) = next else { break };
-            page.after = Some(next);
+        // An `ap` server that has just started, or was partitioned, may not know all groups.
+        if !groups.is_sure {
+            return Err("the server is unsure".to_owned());
         }
+        list.extend(groups.into_iter().map(|count| count.group));
     }
     Ok(list)
 }

@@ -64,10 +64,6 @@ impl ResponseBody {
         }
     }
 
-    pub fn is_long(&self) -> bool {
-        self.unsent_len > SHORT_LEN_MAX
-    }
-
     /// Returns the number of bytes for which room has yet to be reserved.
     pub fn missing_room(&self) -> usize {
         let reserved = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);

@@ -23,7 +23,7 @@ use super::api::{ConsulApi, Registry, hash};
 use super::body::{JsonWriter, TooLong};
 use super::key::{Key, revision_index};
 use super::last_reads::LastRead;
-use super::lists::{KeyPage, read_list};
+use super::lists::read_list;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain, typed};
 use super::session_id::SessionId;
@@ -206,14 +206,9 @@ impl KeyReader<'_> {
         prefix: &str,
         mut check: Option<Arc<ChangedBody>>,
     ) -> Result<KeyResponse, ApiError> {
-        let on_page = |page: &KeyPage| {
-            // Each page may come from another server, so the check has to precede all of them.
-            check.take_if(|check| !check.precedes(&page.revision));
-            if page.next.is_some() {
-                self.has_several_pages.store(true, Ordering::Relaxed);
-            }
-        };
-        let list = read_list(self.api, &self.registry, self.request, prefix, on_page).await?;
+        let on_growing = || self.has_several_pages.store(true, Ordering::Relaxed);
+        let list = read_list(self.api, &self.registry, self.request, prefix, on_growing).await?;
+        check.take_if(|check| !check.precedes(&list.revision));
 
         let last_read = LastRead {
             digest: list.digest,

@@ -1,11 +1,12 @@
 //! Lists the keys under a prefix: their names for `?keys`, or their contents for `?recurse`.
 //!
-//! A prefix can have more keys than fit into the agent's memory. The keys are therefore read one
-//! page at a time, and each page is appended to the response and dropped before the next is read.
+//! A prefix can have more keys than fit into the agent's memory. The keys therefore arrive as one
+//! stream from one version of the table (protocol C25), and each part is appended to the response
+//! and dropped before the next is read.
 //!
-//! A *growing* list is one that has become long and still needs more pages. It holds a part of the
-//! memory budget while it waits for more. If many lists grew together, they could use up the budget
-//! before any of them had finished, so a growing list needs a turn in a small queue (protocol G5).
+//! A *growing* list is one that is longer than a page. It holds a part of the memory budget while
+//! it waits for more. If many lists grew together, they could use up the budget before any of them
+//! had finished, so a growing list needs a turn in a small queue (protocol G5).
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -24,7 +25,6 @@ pub(super) struct KeyPage {
     pub keys: Vec<Key>,
     /// The cursor of the next page, if there may be one.
     pub next: Option<String>,
-    pub revision: Revision,
     /// The page's turn in the queue that limits the number of pages in memory.
     _turn: Turn,
 }
@@ -34,7 +34,6 @@ pub(super) struct KeyList {
     pub response: HttpResponse,
     /// The hash of all keys and their values, even if the response contains only names.
     pub digest: u64,
-    /// The revision of the last page.
     pub revision: Revision,
 }
 
@@ -46,50 +45,51 @@ struct ListWriter<'a> {
     /// The hash of the keys so far.
     hasher: DefaultHasher,
     /// The name that was written last. Consecutive keys can have the same shortened name, which
-    /// is written only once, even if the keys span pages.
+    /// is written only once, even if the keys span parts.
     last_name: Option<String>,
 }
 
-/// Builds the response to `?keys` or `?recurse`. `on_page` sees each page that is read.
+/// Builds the response to `?keys` or `?recurse`. Calls `on_growing` if the list is long.
 pub(super) async fn read_list(
     api: &ConsulApi,
     registry: &Registry<'_>,
     request: &ConsulRequest,
     prefix: &str,
-    mut on_page: impl FnMut(&KeyPage),
+    on_growing: impl Fn(),
 ) -> Result<KeyList, ApiError> {
     let registry = if request.has("keys") { registry } else { &registry.with_large_values() };
-    let mut writer = ListWriter::new(api, request, prefix);
-    let mut after = None;
+    let query = names_query(prefix, None);
+
     let mut turn_to_grow = None;
-    loop {
-        let page = read_page(api, registry, prefix, after.take()).await?;
-        on_page(&page);
-        for key in page.keys.iter().filter(|key| key.exists()) {
+    let (mut list, _page_turn) = loop {
+        // The turn already limits this request, so it bypasses the queue of `registry`.
+        let page_turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
+        let call = Call::whole_list(registry.client.mode(), &query);
+        let list = Box::pin(registry.client.call(call.with_access_token(registry.token))).await?;
+        if !list.value.is_long() {
+            break (list, Some(page_turn));
+        }
+
+        on_growing();
+        let queue = &api.limits.growing_lists;
+        turn_to_grow = turn_to_grow.or_else(|| queue.try_take(registry.token));
+        if turn_to_grow.is_some() {
+            break (list, None);
+        }
+
+        // While a list waits for its turn, it must hold memory neither here nor at the server.
+        drop((list, page_turn));
+        turn_to_grow = Some(queue.wait_with_prefix(registry.token, prefix).await?);
+    };
+
+    let mut writer = ListWriter::new(api, request, prefix);
+    while let Some(part) = list.value.next(registry.client.options().timeout).await? {
+        for key in keys_of(part)?.0.iter().filter(|key| key.exists()) {
             writer.push(key)?;
         }
-
-        let is_growing = page.next.is_some() && writer.json.body.is_long();
-        if is_growing && turn_to_grow.is_none() {
-            let queue = &api.limits.growing_lists;
-            turn_to_grow = queue.try_take(registry.token);
-
-            // A list must not hold memory while it waits for its turn. It drops everything that it
-            // has read, and starts over from the first page.
-            if turn_to_grow.is_none() {
-                drop(page);
-                writer = ListWriter::new(api, request, prefix);
-                turn_to_grow = Some(queue.wait_with_prefix(registry.token, prefix).await?);
-                continue;
-            }
-        }
-
         api.limits.reserve(&mut writer.json.body).await?;
-        after = page.next;
-        if after.is_none() {
-            return Ok(writer.finish(page.revision));
-        }
     }
+    Ok(writer.finish(list.revision))
 }
 
 /// Reads the page that follows the cursor `after`, or the first page.
@@ -102,16 +102,22 @@ pub(super) async fn read_page(
     let turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
 
     // The turn above already limits this request, so it bypasses the queue of `registry`.
-    let query =
-        Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } };
+    let query = names_query(prefix, after);
     let call = Call::query(registry.client.mode(), &query).with_access_token(registry.token);
-    let reply = Box::pin(registry.client.call(call)).await?;
+    let (keys, next) = keys_of(Box::pin(registry.client.call(call)).await?.value)?;
+    Ok(KeyPage { keys, next, _turn: turn })
+}
 
-    let QueryResult::Entries { entries, next } = reply.value else {
-        return Err(ApiError::unexpected(&reply.value));
+fn names_query(prefix: &str, after: Option<String>) -> Query {
+    Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } }
+}
+
+/// Returns the keys in a page or a part of a list, and the cursor of the next page.
+fn keys_of(list: QueryResult) -> Result<(Vec<Key>, Option<String>), ApiError> {
+    let QueryResult::Entries { entries, next } = list else {
+        return Err(ApiError::unexpected(&list));
     };
-    let keys = entries.into_iter().map(Key::of).collect::<Result<_, _>>()?;
-    Ok(KeyPage { keys, next, revision: reply.revision, _turn: turn })
+    Ok((entries.into_iter().map(Key::of).collect::<Result<_, _>>()?, next))
 }
 
 impl<'a> ListWriter<'a> {

@@ -162,6 +162,14 @@ pub(crate) struct HiddenArg {
     pub include: bool,
 }
 
+// The flag of a list of entries that leaves their metadata out.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct NoMetaArg {
+    /// Omit the metadata
+    #[arg(long)]
+    pub no_meta: bool,
+}
+
 // The paging flags of a list that can also be filtered by prefix.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PrefixPageArgs {
@@ -198,7 +206,7 @@ impl From<PageArgs> for Page {
     }
 }
 
-/// Runs a query. A list is read page by page to its end, unless the user has passed `--limit`.
+/// Runs a query. A list is read whole, unless the user has passed `--limit`.
 pub(crate) async fn run_query(
     client: &Client,
     mut query: Query,

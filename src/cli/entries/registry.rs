@@ -12,13 +12,14 @@ use quorate_api::{
     Action, Consistency, DeletePrefixBody, Group, Guard, Member, Meta, Mode, Name, NodeId, Outcome,
     Owner, PrefixTarget, Query, Reply, Token,
 };
-use quorate_client::{Call, CallOptions, Client, Error};
+use quorate_client::{CallOptions, Cause, Client, Code, Error};
 
 use super::delete_prefix::{self, PrefixArgs};
 use super::flags::{
-    AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, PageArgs, PrefixPageArgs,
-    UntilArgs, run_query,
+    AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, NoMetaArg, PageArgs,
+    PrefixPageArgs, UntilArgs, run_query,
 };
+use super::guarded;
 use super::hold::{hold_membership, hold_name, reporting_client};
 use super::keep_meta;
 use crate::cli::Exit;
@@ -91,6 +92,8 @@ pub(crate) enum RegistryCommand {
         #[command(flatten)]
         hidden: HiddenArg,
         #[command(flatten)]
+        meta: NoMetaArg,
+        #[command(flatten)]
         connect: Connect,
     },
     /// Adds a member to a group
@@ -145,6 +148,8 @@ pub(crate) enum RegistryCommand {
         consistency: ConsistencyArgs,
         #[command(flatten)]
         hidden: HiddenArg,
+        #[command(flatten)]
+        meta: NoMetaArg,
         #[command(flatten)]
         connect: Connect,
     },
@@ -275,11 +280,15 @@ fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, Us
             acks.write_options(client)?
         }
 
-        RegistryCommand::Whereis { consistency, hidden, .. }
-        | RegistryCommand::Names { consistency, hidden, .. }
-        | RegistryCommand::Members { consistency, hidden, .. } => {
+        RegistryCommand::Whereis { consistency, hidden, .. } => {
             CallOptions { include_hidden: hidden.include, ..consistency.read_options(client)? }
         }
+        RegistryCommand::Names { consistency, hidden, meta, .. }
+        | RegistryCommand::Members { consistency, hidden, meta, .. } => CallOptions {
+            include_hidden: hidden.include,
+            omits_meta: meta.no_meta,
+            ..consistency.read_options(client)?
+        },
 
         RegistryCommand::Groups { consistency, .. } => consistency.read_options(client)?,
     };
@@ -377,7 +386,17 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
         }
         Operation::Query(query) => match run_query(client, query.clone()).await {
             Ok(reply) => print_query_result(&query, &reply, format),
-            Err(error) => connect::report_with(&error, suggest_weaker_read(client)),
+            Err(error) => {
+                let exit = connect::report_with(&error, suggest_weaker_read(client));
+                let is_malformed =
+                    matches!(error.cause(), Some(Cause::Rejected { code: Code::Malformed, .. }));
+                if is_malformed && client.options().omits_meta {
+                    eprintln!(
+                        "if the servers do not know meta, upgrade them, or leave out --no-meta"
+                    );
+                }
+                exit
+            }
         },
         Operation::DeletePrefix(request) => delete_prefix::run(client, request, format).await,
         Operation::HoldName { name, owner, meta, ttl } => {
@@ -395,9 +414,9 @@ async fn write_guarded(
     guards: &[Guard],
     keeps_meta: bool,
 ) -> Result<Reply<Outcome>, Error> {
-    let call = Call::guarded_batch(client.mode(), guards, std::slice::from_ref(action));
-    let call = if keeps_meta { call.keeping_meta() } else { call };
-    let Reply { value, revision, provenance } = client.call(call).await?;
+    let actions = std::slice::from_ref(action);
+    let Reply { value, revision, provenance } =
+        guarded::execute(client, guards, actions, keeps_meta).await?;
     let value = value.map_or_else(Outcome::Rejected, |mut outcomes| outcomes.remove(0));
     Ok(Reply { value, revision, provenance })
 }

@@ -19,6 +19,7 @@ use serde_json::value::RawValue;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
 use crate::cli::entries::flags::{AcksArg, GuardArgs};
+use crate::cli::entries::guarded;
 use crate::cli::output::{
     Format, print_json, print_outcome_text, print_provenance, print_rejection,
 };
@@ -109,7 +110,14 @@ async fn execute(
     format: Format,
 ) -> Exit {
     let result = match guards {
-        Some(guards) => client.execute_if(guards, actions).await,
+        Some(guards) => guarded::execute(client, guards, actions, false).await.and_then(|reply| {
+            let Reply { value, revision, provenance } = reply;
+            Ok(Reply {
+                value: value.map_err(|it| Error::Rejected(it.into()))?,
+                revision,
+                provenance,
+            })
+        }),
         None => client.call(Call::batch(client.mode(), actions)).await,
     };
     match result {

@@ -22,7 +22,7 @@ use super::stream::{describe_interruption, run_stream};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
 use crate::cli::names::history::describe_cause;
-use crate::cli::output::{Format, UNSURE_NOTE, key_of};
+use crate::cli::output::{Format, UNSURE_NOTE, key_of, meta_text};
 use crate::cli::stdout::write_line;
 
 const REREAD_NOTE: &str = "note: changes may have been missed, so the state was read again; \
@@ -246,7 +246,7 @@ fn change_line(revision: &Revision, change: &Change) -> String {
             }
         }
         Change::Updated { entry, .. } => {
-            format!("{}  {}", entry_line(revision, "updated", entry), entry.meta.as_str())
+            format!("{}  {}", entry_line(revision, "updated", entry), meta_text(&entry.meta))
         }
         Change::Ended { entry, reason, cause } => {
             let end = match (reason.in_history(), cause) {

@@ -88,7 +88,8 @@ impl MemberRoute<'_> {
         {
             headers.insert(header::REVISION, revision);
         }
-        let response = Response { status: relayed.status, headers, body: relayed.body.into() };
+        let response =
+            Response { status: relayed.status, headers, body: relayed.body.into(), stream: None };
         (call.read)(&response)
     }
 }

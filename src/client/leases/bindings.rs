@@ -10,6 +10,7 @@
 //! entries cheaply. A *stray* is a grant that nobody uses but that may still exist.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use quorate_api::{
     Action, Condition, ConflictRecord, Entry, Holder, KeepAliveReply, LeaseId, RecordId, Revision,
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 
 use super::status::{EntryState, EntryStatus, NameLoss, Recovery};
 use crate::event::ClientEvent;
+use crate::transport::holdings::HeldName;
 
 /// The number of previous leases that a client recognises as its own.
 const PREVIOUS_LEASES_MAX: usize = 64;
@@ -84,6 +86,8 @@ struct Binding {
     /// The revision at which the entry was last known to have that command's metadata.
     revision: Revision,
     state: watch::Sender<EntryState>,
+    /// The record by which a guard on this name finds the lease.
+    held_name: Option<Arc<HeldName>>,
 }
 
 /// Binding and releasing entries.
@@ -123,6 +127,7 @@ impl Bindings {
             action: action.clone(),
             revision: entry.revision.clone(),
             state: watch::Sender::new(unbound),
+            held_name: None,
         });
         let receiver = binding.state.subscribe();
 
@@ -132,6 +137,13 @@ impl Bindings {
         self.strays.remove(&entry.holder);
         self.set_status(&entry.holder, self.status_under(lease), Some(entry));
         receiver
+    }
+
+    /// Keeps a name's record for as long as the name is bound.
+    pub fn keep_held_name(&mut self, holder: &Holder, held_name: Arc<HeldName>) {
+        if let Some(binding) = self.entries.get_mut(holder) {
+            binding.held_name = Some(held_name);
+        }
     }
 
     /// Records the application's last command for an entry, if the entry is bound.

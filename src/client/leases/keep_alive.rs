@@ -13,7 +13,6 @@
 //! - While the lease is valid, each sleep and request is limited to the time that remains. Silent
 //!   servers therefore cannot delay the notification of a loss.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Code, FailureReason, KEEP_ALIVE_LEN_MAX, KeepAliveReply, Token, TokenDigest};
@@ -170,7 +169,7 @@ impl LeaseRenewer {
 
         let lease = self.create_replacement().await;
         *self.validity() = lease.validity;
-        self.lease.send_replace(Arc::new(lease.own));
+        self.lease.send_replace(self.client.holdings.add_lease(lease.own));
         self.report(ClientEvent::LeaseReplaced(self.id()));
         self.unsure_server.send_replace(lease.unsure_server);
         self.repair_now.notify_one();

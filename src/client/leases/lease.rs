@@ -412,6 +412,10 @@ impl Lease {
             match renewer.write_entry(&client, &holder, &action, &lease, purpose).await {
                 Ok(granted) => {
                     let state = renewer.bindings().bind(&granted.entry, action, &lease.id);
+                    if let Holder::Owner(name, _) = &holder {
+                        let held_name = client.holdings.add_name(name, granted.entry.token, lease);
+                        renewer.bindings().keep_held_name(&holder, held_name);
+                    }
                     return Ok(BoundEntry { granted, state });
                 }
                 Err(error) if lacks_lease(&error) && renewer.recovery == Recovery::BindAgain => {

@@ -120,7 +120,7 @@ impl LeaseRenewer {
             acks: client.options().acks,
             recovery,
             ttl: lease.ttl,
-            lease: watch::Sender::new(Arc::new(lease.own)),
+            lease: watch::Sender::new(client.holdings.add_lease(lease.own)),
             validity: Mutex::new(lease.validity),
             final_loss: watch::Sender::new(None),
             bindings: Mutex::new(Bindings::new(recovery)),

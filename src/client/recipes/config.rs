@@ -147,6 +147,11 @@ impl<T: DeserializeOwned> ConfigCopy<T> {
         decode(&self.name, self.copy.entries()?.unwrap_or_default().first())
     }
 
+    /// Returns whether the value is up to date, as [`LocalCopy::is_current`] does.
+    pub fn is_current(&self) -> bool {
+        self.copy.is_current()
+    }
+
     /// Waits for a change since the last call, and returns the newest value. This is cancel safe.
     pub async fn changed(&mut self) -> Result<Option<T>, RecipeError> {
         decode(&self.name, self.copy.changed().await?.first())

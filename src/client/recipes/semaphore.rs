@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
-use quorate_api::{Entry, Filter, Group as GroupName, Holder, Meta, Name, Owner, Token};
+use quorate_api::{Entry, Filter, Group as GroupName, Guard, Holder, Meta, Name, Owner, Token};
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -447,6 +447,13 @@ impl Permit {
     /// Returns the fencing token. With a limit above 1, several fencing tokens are valid at a time.
     pub fn token(&self) -> Token {
         self.entries[0].token()
+    }
+
+    /// Returns the guard that lets a write succeed only while the permit is held. With a limit
+    /// above 1 there is none, because the holders do not have the name.
+    pub fn guard(&self) -> Option<Guard> {
+        let first = &self.entries[0];
+        matches!(first.granted().entry.holder, Holder::Owner(..)).then(|| first.guard())
     }
 
     /// Returns whether the permit can still be relied on. Check this before each step of the work.

@@ -462,7 +462,7 @@ impl BatchQueues {
                 return Ok(None);
             }
             let body = response.body.slice_ref(body);
-            Ok(Some(Response { status, headers: response.headers.clone(), body }))
+            Ok(Some(Response { status, headers: response.headers.clone(), body, stream: None }))
         };
         parts.into_iter().map(own_response).collect()
     }

@@ -31,6 +31,7 @@ use super::access::AccessToken;
 use super::batching::Batchable;
 use super::connection::Response;
 use super::epoch::OwnLease;
+use super::list_stream::ListStream;
 use super::options::CallOptions;
 use super::request::{self, BODY_CAPACITY, PreparedRequest};
 use super::response;
@@ -66,6 +67,8 @@ pub struct Call<'a, T, E> {
     pub(crate) token: Option<&'a AccessToken>,
     /// The lease whose epoch each attempt carries.
     pub(crate) lease: Option<&'a OwnLease>,
+    /// The guards and the commands of a guarded write, by which a client finds that lease.
+    pub(crate) guarded: Option<(&'a [Guard], &'a [Action])>,
     /// The content of the request, if its attempts may share requests with others.
     pub(crate) batchable: Option<Batchable<'a>>,
 }
@@ -135,6 +138,7 @@ impl<'a, T, E> Call<'a, T, E> {
             target: Target::AnyNode,
             token: None,
             lease: None,
+            guarded: None,
             batchable: None,
         }
     }
@@ -148,9 +152,9 @@ impl<'a, T, E> Call<'a, T, E> {
         T: 'a,
         E: 'a,
     {
-        let Call { request, read, resend, target, token, lease, batchable } = self;
+        let Call { request, read, resend, target, token, lease, guarded, batchable } = self;
         let read = Box::new(move |response: &Response| convert(read(response), response));
-        Call { request, read, resend, target, token, lease, batchable }
+        Call { request, read, resend, target, token, lease, guarded, batchable }
     }
 
     /// Makes the call of this action a write under a lease, which fails over if that is safe.
@@ -268,13 +272,14 @@ impl<'a> Call<'a, (), ()> {
         guards: &'a [Guard],
         actions: &'a [Action],
     ) -> Call<'a, Reply<Result<Vec<Outcome>, Rejection>>, CommandError> {
-        Call::new(
+        let call = Call::new(
             Resend::IfNotApplied,
             move |options| batch_request(mode, actions, Some(guards), options),
             move |response| {
                 response::parse_write(mode, response, |it| batch::read_results(mode, actions, it))
             },
-        )
+        );
+        Call { guarded: Some((guards, actions)), ..call }
     }
 
     /// Deletes or counts one page of the entries under a prefix.
@@ -306,6 +311,16 @@ impl<'a> Call<'a, (), ()> {
             move |response| response::parse_query(mode, query, response),
         );
         Call { batchable: Batchable::query(mode, query), ..call }
+    }
+
+    /// Begins to read a whole list, which may be too long to keep in memory. The `limit` of the
+    /// query matters only to a server before 0.8.0, which fails if the list has a further page.
+    pub fn whole_list(mode: Mode, query: &'a Query) -> Call<'a, Reply<ListStream>, Cause> {
+        Call::new(
+            Resend::Hedged,
+            move |options| Ok(request::whole_list(mode, query, options)),
+            move |response| ListStream::begin(mode, query, response),
+        )
     }
 
     /// Looks up several names in one read. A name has no result if the server has not read it, for

@@ -13,22 +13,25 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsConnector, rustls};
 
 use super::endpoint::Endpoint;
 use super::env::{ByteStream, ClientEnv};
+use super::request::WHOLE;
 use crate::error::{Cause, IoError};
 
 /// The delay before the next address is tried in parallel with pending attempts (Happy Eyeballs,
@@ -39,6 +42,8 @@ const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of a response in bytes. A full page with the largest metadata is about 20 MiB.
 const RESPONSE_LEN_MAX: usize = 64 << 20;
+/// Maximum size of a whole list that is read in one piece. It exceeds any list of one page.
+const SHORT_LIST_BYTES_MAX: u64 = 4 << 20;
 /// Maximum size of the read buffer in bytes. An idle connection keeps its buffer, which would
 /// otherwise grow to 400 KiB.
 const BUFFER_LEN_MAX: usize = 64 << 10;
@@ -53,12 +58,14 @@ pub(super) struct Connection {
     last_used: Instant,
 }
 
-/// A whole response.
-#[derive(Clone, Debug)]
+/// A whole response, or the beginning of a long list.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Response {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
+    /// The unread body of a long list, for the parser of the response to take.
+    pub stream: Option<Arc<Mutex<Option<StreamBody>>>>,
 }
 
 /// The failure of [`Connection::exchange`].
@@ -106,24 +113,37 @@ impl Connection {
         .await
     }
 
-    /// Sends one request, and reads the whole response.
+    /// Sends one request, and reads the whole response, unless that is a long list. Returns the
+    /// connection if it is free for another request.
     pub async fn exchange(
-        &mut self,
+        mut self,
         request: Request<Full<Bytes>>,
-    ) -> Result<Response, ExchangeError> {
+    ) -> Result<(Response, Option<Self>), ExchangeError> {
+        let may_be_long = request.headers().contains_key(WHOLE);
         let sending = self.sender.try_send_request(request);
-        let response = async {
-            match sending.await {
-                Ok(response) => read_whole(response).await.map_err(ExchangeError::MaybeSent),
-                Err(error) => Err(ExchangeError::from(error)),
+        let reading = async {
+            let response = sending.await.map_err(ExchangeError::from)?;
+            let len = response.body().size_hint().exact();
+            let is_long = may_be_long && len.is_none_or(|len| len > SHORT_LIST_BYTES_MAX);
+            if is_long && response.status() == StatusCode::OK {
+                let (head, body) = response.into_parts();
+                let head = Response { status: 200, headers: head.headers, ..Response::default() };
+                return Ok((head, Some(body)));
             }
+            Ok((read_whole(response).await.map_err(ExchangeError::MaybeSent)?, None))
         };
 
         let mut is_closed = false;
-        let result =
-            drive(&mut self.driver, &mut is_closed, response, ExchangeError::MaybeSent).await;
-        self.last_used = Instant::now();
-        result
+        let (mut response, unread) =
+            drive(&mut self.driver, &mut is_closed, reading, ExchangeError::MaybeSent).await?;
+        let Some(body) = unread else {
+            self.last_used = Instant::now();
+            return Ok((response, Some(self)));
+        };
+
+        let stream = StreamBody { body, driver: self.driver, _sender: self.sender, is_closed };
+        response.stream = Some(Arc::new(Mutex::new(Some(stream))));
+        Ok((response, None))
     }
 
     /// Sends one request whose response may be a stream.
@@ -227,7 +247,12 @@ async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cau
     let body = body.map_err(|error| {
         Cause::Lost(IoError::other(format!("in the middle of the response: {error}")))
     })?;
-    Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
+    Ok(Response {
+        status: head.status.as_u16(),
+        headers: head.headers,
+        body: body.to_bytes(),
+        stream: None,
+    })
 }
 
 /// Translates an error of hyper on an open connection.

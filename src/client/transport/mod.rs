@@ -10,6 +10,8 @@
 //! - [`leader`]: takes a membership change to the leader
 //! - [`failover`]: chooses the server of each attempt, with a [`backoff`] between the rounds
 //! - [`epoch`]: keeps the abandoned attempts under a lease from undoing later writes
+//! - [`holdings`]: finds the lease whose epoch a guarded write carries
+//! - [`list_stream`]: reads a long list from one response
 //! - [`agreement`]: decides when a rejection by some of the servers is final
 //! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
@@ -42,7 +44,9 @@ pub(crate) mod env;
 pub(crate) mod epoch;
 pub(crate) mod failover;
 mod health_check;
+pub(crate) mod holdings;
 mod leader;
+pub(crate) mod list_stream;
 pub(crate) mod options;
 mod pool;
 pub(crate) mod reload;

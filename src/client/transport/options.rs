@@ -27,6 +27,8 @@ pub struct CallOptions {
     pub include_hidden: bool,
     /// `cp`: whether to write and return metadata above 16 KiB. By default, only lookups return it.
     pub large_meta: Option<bool>,
+    /// Lists of names and members: omit all metadata.
+    pub omits_meta: bool,
     /// `cp`: let the server forward the request to the leader. Otherwise a follower responds with
     /// [`NotLeader`](quorate_api::FailureReason::NotLeader).
     pub forward: bool,
@@ -42,6 +44,7 @@ impl Default for CallOptions {
             min_revision: None,
             include_hidden: false,
             large_meta: None,
+            omits_meta: false,
             forward: true,
         }
     }

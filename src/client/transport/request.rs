@@ -25,6 +25,8 @@ pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
 const WAIT: HeaderName = HeaderName::from_static(header::WAIT);
 const HIDDEN: HeaderName = HeaderName::from_static(header::HIDDEN);
 const LARGE_META: HeaderName = HeaderName::from_static(header::LARGE_META);
+pub(super) const WHOLE: HeaderName = HeaderName::from_static(header::WHOLE);
+pub(crate) const ROWS: HeaderName = HeaderName::from_static(header::ROWS);
 /// The longest timeout that a server accepts.
 const SERVER_TIMEOUT_MS_MAX: u64 = 30_000;
 /// The longest time that is reserved for a response to travel back to the client.
@@ -166,9 +168,26 @@ pub(super) fn query(mode: Mode, query: &Query, options: &CallOptions) -> Prepare
     if options.include_hidden && returns_entries && mode == Mode::Ap {
         push(&mut path, "&include", "hidden");
     }
+    if options.omits_meta && lists_entries(query) {
+        push(&mut path, "&meta", false);
+    }
 
     push_forward(&mut path, mode, options);
     PreparedRequest { headers: scope_headers(mode, options), ..PreparedRequest::get(path) }
+}
+
+/// Builds the request for a whole list, which has rows if it lists entries.
+pub(super) fn whole_list(mode: Mode, list: &Query, options: &CallOptions) -> PreparedRequest {
+    let mut request = query(mode, list, options);
+    request.headers.push((WHOLE, true.to_string()));
+    if lists_entries(list) {
+        request.headers.push((ROWS, true.to_string()));
+    }
+    request
+}
+
+fn lists_entries(query: &Query) -> bool {
+    matches!(query, Query::Names { .. } | Query::Members { .. })
 }
 
 /// Returns the headers that select what a read in `cp` returns.

@@ -208,7 +208,11 @@ fn cause_of(mode: Mode, problem: ReceivedProblem) -> Cause {
 }
 
 /// Combines a value from the body with the revision and provenance from the headers.
-fn with_headers<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause> {
+pub(super) fn with_headers<T>(
+    mode: Mode,
+    response: &Response,
+    value: T,
+) -> Result<Reply<T>, Cause> {
     let revision_text = header_text(response, header::REVISION);
     let Some(Ok(revision)) = revision_text.map(|text| Revision::parse(mode, text)) else {
         let reason = format!("status {} without a revision", response.status);

@@ -244,10 +244,7 @@ impl ServerClient {
 
             *may_be_sent = true;
             match connection.exchange(request).await {
-                Ok(response) => {
-                    self.idle.put(connection);
-                    return Ok(response);
-                }
+                Ok(exchanged) => return Ok(self.keep_connection(exchanged)),
                 // The server had closed this connection. Nothing was sent, so trying another
                 // connection is not a retry.
                 Err(ExchangeError::NotSent { request: unsent, .. }) => {
@@ -258,18 +255,22 @@ impl ServerClient {
             }
         }
 
-        let mut connection =
-            self.connect(connect_deadline).await.map_err(CommandError::NotApplied)?;
+        let connection = self.connect(connect_deadline).await.map_err(CommandError::NotApplied)?;
 
         *may_be_sent = true;
         match connection.exchange(request).await {
-            Ok(response) => {
-                self.idle.put(connection);
-                Ok(response)
-            }
+            Ok(exchanged) => Ok(self.keep_connection(exchanged)),
             Err(ExchangeError::NotSent { cause, .. }) => Err(CommandError::NotApplied(cause)),
             Err(ExchangeError::MaybeSent(cause)) => Err(CommandError::Unknown(cause)),
         }
+    }
+
+    /// Returns a response, and keeps its connection for the next request if that is possible.
+    fn keep_connection(&self, (response, connection): (Response, Option<Connection>)) -> Response {
+        if let Some(connection) = connection {
+            self.idle.put(connection);
+        }
+        response
     }
 
     /// Sends one request whose response may be a stream, over a connection of its own. The timeout

@@ -13,15 +13,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_api::event::read_message;
 use quorate_api::sse::{Decoder, SentEvent};
-use quorate_api::{CodeKind, Mode, WatchMessage, WatchRequest};
+use quorate_api::{
+    CodeKind, Entry, Filter, Mode, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::client::Client;
-use crate::error::{Cause, Causes, IoError};
+use crate::error::{Cause, Causes, Error, IoError};
 use crate::event::MoveReason;
 use crate::transport::agreement::{Agreement, CONFIRM_TIMEOUT};
 use crate::transport::backoff::Backoff;
+use crate::transport::call::Resend;
 use crate::transport::connection::{ResponseStart, StreamBody};
 use crate::transport::failover::{SEARCH_PAUSE, ServerPosition, is_timeout};
 use crate::transport::options::{CallOptions, deadline_in};
@@ -148,13 +151,50 @@ impl ServerClient {
         watch: &WatchRequest,
         timeout: Duration,
     ) -> Result<ServerWatch, Cause> {
-        let prepared = request::watch(mode, watch, timeout);
-        let stream = EventStream::open(self, mode, prepared, timeout, WATCH_EVENT_LEN_MAX).await?;
-        Ok(ServerWatch { mode, stream })
+        ServerWatch::open(self, mode, request::watch(mode, watch, timeout), timeout).await
+    }
+}
+
+impl Client {
+    /// Reads all entries that a filter selects: names, and then members. In `cp`, the read is
+    /// linearizable, and shows one revision. The timeout applies to each part of the response.
+    pub async fn state(&self, filter: Filter) -> Result<Vec<Entry>, Error> {
+        let request = &WatchRequest { filter, from: WatchFrom::Now, initial: true };
+        let open = |server: Arc<ServerClient>, options: CallOptions| async move {
+            let mut prepared = request::watch(self.mode(), request, options.timeout);
+            prepared.headers.push((request::ROWS, true.to_string()));
+            prepared.headers.extend(request::scope_headers(self.mode(), &options));
+            ServerWatch::open(&server, self.mode(), prepared, options.timeout).await
+        };
+        let (mut watch, server) = self.ask_servers(Resend::Always, open).await?;
+
+        let mut entries = Vec::new();
+        let cause = loop {
+            let next = timeout_at(deadline_in(self.options().timeout), watch.next()).await;
+            match next.unwrap_or(Err(Cause::TimedOut)).map(|message| message.event) {
+                Ok(WatchEvent::State(page)) => entries.extend(page),
+                Ok(WatchEvent::Synced) => return Ok(entries),
+                // After an overflow, the stream ends with an error.
+                Ok(_) => {}
+                Err(cause) => break cause,
+            }
+        };
+        Err(Error::NoResponse(Causes::of(self.servers().describe(server), cause)))
     }
 }
 
 impl ServerWatch {
+    async fn open(
+        server: &ServerClient,
+        mode: Mode,
+        prepared: PreparedRequest,
+        timeout: Duration,
+    ) -> Result<Self, Cause> {
+        let stream =
+            EventStream::open(server, mode, prepared, timeout, WATCH_EVENT_LEN_MAX).await?;
+        Ok(Self { mode, stream })
+    }
+
     /// Returns the next message. An error ends the watch. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Cause> {
         loop {
@@ -214,6 +254,8 @@ pub(super) struct FailoverStream {
     /// The time for which all servers may reject a stream that has been open before it fails. A
     /// holder's stream keeps trying for as long as its lease could (protocol H9).
     pub grace: Duration,
+    /// True if the grace period does not end while the client has a lease.
+    pub outlasts_leases: bool,
     has_opened: bool,
 }
 
@@ -238,6 +280,7 @@ impl FailoverStream {
             agreement: Agreement::default(),
             rejected_since: None,
             grace: Duration::ZERO,
+            outlasts_leases: false,
             has_opened: false,
         }
     }
@@ -306,7 +349,8 @@ impl FailoverStream {
 
         // Even then, a stream that has worked before keeps trying for its grace period.
         let since = *self.rejected_since.get_or_insert_with(Instant::now);
-        if self.has_opened && since.elapsed() < self.grace {
+        let has_lease = self.outlasts_leases && self.client.holdings.has_lease();
+        if self.has_opened && (since.elapsed() < self.grace || has_lease) {
             return Ok(());
         }
         self.agreement = Agreement::default();

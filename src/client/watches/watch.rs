@@ -37,7 +37,8 @@ pub enum WatchUpdate {
     /// The initial state is complete. Any later `Synced` means that the state was read again, and
     /// its differences have been returned as a change.
     Synced,
-    /// The matching changes of one revision, or the differences after the state was read again.
+    /// The matching changes of one revision or transaction, or the differences after the state was
+    /// read again.
     Change(ChangeSet),
     /// Everything up to the [position](Watch::position) was returned. `cp`: `quorum` says whether
     /// the server reaches a majority.
@@ -152,7 +153,13 @@ impl Watch {
         self
     }
 
-    /// Discards the metadata of names, so that the [copy](Watch::entries) stays small. Members keep
+    /// Extends the grace period for as long as the client has a lease.
+    pub(super) fn outlasting_leases(mut self) -> Self {
+        self.stream.outlasts_leases = true;
+        self
+    }
+
+    /// Omits the metadata of names, so that the [copy](Watch::entries) stays small. Members keep
     /// their metadata.
     pub fn without_name_metas(mut self) -> Self {
         self.keeps_name_metas = false;
@@ -297,6 +304,9 @@ impl Watch {
         let client = self.stream.client();
         let mut request = request::watch(client.mode(), &watch, client.options().timeout);
         request.headers.push((HeaderName::from_static(header::HEARTBEATS), true.to_string()));
+        if initial {
+            request.headers.push((request::ROWS, true.to_string()));
+        }
         request.headers.extend(request::scope_headers(client.mode(), client.options()));
         request
     }
@@ -433,7 +443,11 @@ impl Watch {
         self.stream.reset_backoff();
         self.is_stalled = false;
 
-        let Some(pages) = self.pages.take() else { return };
+        // An empty state has no rows, but a caller may wait for its first page.
+        let Some(mut pages) = self.pages.take() else { return };
+        if pages.is_empty() {
+            pages.push(Vec::new());
+        }
         debug_assert!(self.with_state, "a watch without the state has collected pages");
         match &mut self.view {
             None => {
@@ -516,7 +530,7 @@ impl Watch {
 
     fn discard_unwanted_meta(&self, entry: &mut Entry) {
         if !self.keeps_name_metas && matches!(entry.holder, Holder::Owner(..)) {
-            entry.meta = Meta::empty();
+            entry.meta = Meta::omitted();
         }
     }
 

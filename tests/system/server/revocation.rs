@@ -193,3 +193,25 @@ async fn a_permit_is_lost_when_its_holder_can_no_longer_watch_for_a_plain_lock()
     assert!(matches!(permit.lost().await, PermitLoss::WatchRejected(_)));
     assert!(narrowed_at.elapsed() >= ttl, "a holder keeps trying for as long as its lease could");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn h9_a_local_copy_is_not_current_without_a_valid_token_and_continues_with_a_new_one() {
+    let [old, new] = ["reader", "reader"].map(|name| credential(name, &[""], true));
+    let node = Guarded::start(&[&old.line]);
+    let file = node.file.with_extension("token");
+    let write_token = |it: &Credential| fs::write(&file, &it.bearer["Bearer ".len()..]).unwrap();
+    write_token(&old);
+    let builder = Client::builder().endpoints([format!("http://{}", node.addr)]);
+    let client = builder.credential_file(&file).build().unwrap();
+    let mut copy = client.local_copy(Default::default());
+    copy.changed().await.unwrap();
+
+    node.rewrite(&[&new.line]);
+    until("the copy is not current", || !copy.is_current());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    write_token(&new);
+    client.register("job", "alice").send().await.unwrap();
+    assert_eq!(copy.changed().await.unwrap().len(), 1);
+    until("the copy is current", || copy.is_current());
+}

@@ -10,7 +10,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_api::{Rejection, Token};
+use quorate_api::{Guard, Rejection, Token};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,6 +33,7 @@ const CANCEL_TIME_MIN: Duration = Duration::from_secs(1);
 pub struct Shard {
     index: usize,
     token: Token,
+    guard: Guard,
     /// Weak, so that a clone that outlives the handler does not keep the shard's lease alive.
     name: Weak<HeldEntry>,
     stop: Arc<SetOnce<()>>,
@@ -148,6 +149,7 @@ impl Claim {
         let shard = Shard {
             index,
             token: name.token(),
+            guard: name.guard(),
             name: Arc::downgrade(&name),
             stop: self.stop.clone(),
         };
@@ -218,6 +220,11 @@ impl Shard {
     /// Returns the fencing token. Each owner of a shard has a greater one than the previous owner.
     pub fn token(&self) -> Token {
         self.token
+    }
+
+    /// Returns the guard that lets a write succeed only while this worker owns the shard.
+    pub fn guard(&self) -> Guard {
+        self.guard.clone()
     }
 
     /// Returns whether the handler should keep working: the shard is held, and is not being handed

@@ -52,11 +52,17 @@ fn g5_only_two_long_lists_are_assembled_at_a_time() {
         let agent = plan.ready(&nodes).await;
         register_two_pages(&nodes).await;
 
-        agent.link.delay("after=", FOREVER);
+        agent.link.hold_events(true);
         let list = |token| agent.send(&format!("GET /v1/kv/big/?keys&token={token}"), "");
-        let _open = ["a", "b", "c"].map(list);
-        sleep(seconds(2)).await;
-        assert_eq!((agent.link.count("/names?"), agent.link.count("after=")), (5, 2));
+        let mut open = ["a", "b", "c"].map(list);
+        sleep(seconds(1)).await;
+        assert_eq!(agent.link.count("/names?"), 3);
+
+        // Only the third list has given its stream up, and begins again.
+        agent.link.hold_events(false);
+        sleep(seconds(1)).await;
+        assert!(open.iter_mut().all(PendingResponse::has_arrived));
+        assert_eq!(agent.link.count("/names?"), 4);
     });
 }
 

@@ -150,8 +150,13 @@ fn g3_checks_confirm_a_slow_list_of_several_pages_but_not_a_read_that_hangs() {
         let agent = plan.ready(&nodes).await;
         register_two_pages(&nodes).await;
 
+        // The list begins after 3 s, and ends 3 s later.
         agent.link.delay(READS, seconds(3));
-        assert_eq!(agent.get("/v1/kv/big/?keys&index=1").await.status, 200);
+        agent.link.hold_events(true);
+        let list = agent.send("GET /v1/kv/big/?keys&index=1", "");
+        sleep(seconds(6)).await;
+        agent.link.hold_events(false);
+        assert_eq!(list.response().await.status, 200);
 
         agent.link.delay(READS, FOREVER);
         let began = Instant::now();

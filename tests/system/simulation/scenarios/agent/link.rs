@@ -59,7 +59,7 @@ impl Link {
         lock(&self.delays).clear();
     }
 
-    /// Holds back the events of all watches, or lets them pass. A watch can still be opened.
+    /// Holds back the bodies of watches and long lists, or lets them pass. They can still begin.
     pub fn hold_events(&self, holds: bool) {
         self.holds_events.send_replace(holds);
     }
@@ -132,7 +132,7 @@ impl LinkedProcess {
             // The head of a stream always passes, even if the first events have arrived with it.
             let text = String::from_utf8_lossy(&buffer[..len]);
             let mut head_len = 0;
-            if !is_stream && text.contains("type: text/event-stream") {
+            if !is_stream && text.contains("transfer-encoding: chunked") {
                 is_stream = true;
                 head_len = text.find("\r\n\r\n").unwrap() + 4;
             }

@@ -1,0 +1,71 @@
+//! Guarded writes of the command line, whose abandoned attempts must not undo later writes.
+//!
+//! A library orders a holder's writes by the epoch of its lease (protocol C6), but a command is a
+//! new process without a lease. A write that is guarded by a fencing token therefore also depends
+//! on the revisions of the names that it writes. Once a later write has changed one of them, an
+//! abandoned attempt is rejected.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::try_join_all;
+use quorate_api::{Action, GUARDS_MAX, Guard, Name, Outcome, Rejection, Reply};
+use quorate_client::{Call, CallOptions, Client, Error};
+use tokio::time::Instant;
+
+/// Executes commands as a transaction, and returns their outcomes or the rejection.
+pub(crate) async fn execute(
+    client: &Client,
+    guards: &[Guard],
+    actions: &[Action],
+    keeps_meta: bool,
+) -> Result<Reply<Result<Vec<Outcome>, Rejection>>, Error> {
+    let began = Instant::now();
+    let names = names_to_condition(guards, actions);
+    let reader =
+        client.with_options(CallOptions { large_meta: Some(false), ..client.options().clone() });
+
+    loop {
+        let mut all_guards = guards.to_vec();
+        let entries = try_join_all(names.iter().map(|&name| reader.whereis(name))).await;
+        for (&name, entry) in names.iter().zip(entries.map_err(not_applied)?) {
+            all_guards.push(match entry {
+                Some(entry) => Guard::Revision(name.clone(), entry.revision),
+                None => Guard::Absent(name.clone()),
+            });
+        }
+
+        let call = Call::guarded_batch(client.mode(), &all_guards, actions);
+        let reply = client.call(if keeps_meta { call.keeping_meta() } else { call }).await?;
+
+        // The user's guards come first, so they have held if one of the added ones has failed.
+        let has_raced = match &reply.value {
+            Err(Rejection::GuardFailed { name, .. }) => names.contains(name),
+            _ => false,
+        };
+        if !has_raced || began.elapsed() >= client.options().timeout {
+            return Ok(reply);
+        }
+    }
+}
+
+/// Returns the names that a holder's write changes, except for those that have a guard already.
+fn names_to_condition<'a>(guards: &[Guard], actions: &'a [Action]) -> BTreeSet<&'a Name> {
+    if !guards.iter().any(|guard| matches!(guard, Guard::Token(..))) {
+        return BTreeSet::new();
+    }
+
+    let written = actions.iter().filter_map(|action| match action {
+        Action::Register { name, .. } | Action::Unregister { name, .. } => Some(name),
+        _ => None,
+    });
+    let unguarded = written.filter(|name| guards.iter().all(|guard| guard.name() != *name));
+    unguarded.take(GUARDS_MAX.saturating_sub(guards.len())).collect()
+}
+
+/// Reports a failed read as the failure of the write, which has not been sent.
+fn not_applied(error: Error) -> Error {
+    match error {
+        Error::NoResponse(causes) => Error::NotApplied(causes),
+        error => error,
+    }
+}
