@@ -148,12 +148,15 @@ impl<'a> ApplicationLog<'a> {
                 self.lists.entry(*home).or_default().push((time, instances));
             }
 
-            // The calls of editors and checkpointers decide guarantees, but no figure.
+            // These calls decide guarantees, but no figure.
             ApplicationEvent::Edited { .. }
             | ApplicationEvent::ReadBack { .. }
             | ApplicationEvent::Deposed { .. }
             | ApplicationEvent::Checkpointed { .. }
-            | ApplicationEvent::CheckpointRead { .. } => {}
+            | ApplicationEvent::CheckpointRead { .. }
+            | ApplicationEvent::Saved { .. }
+            | ApplicationEvent::ProgressRead { .. }
+            | ApplicationEvent::Audited { .. } => {}
 
             ApplicationEvent::Stopped => self.end = self.end.min(time),
         }

@@ -153,15 +153,9 @@ impl<'a> CheckpointWrites<'a> {
 /// checkpointer.
 #[cfg(test)]
 pub mod tests {
-    use quorate_api::NodeId;
-
-    use crate::guarantees::mutations::{Edit, MS, Mutation};
-    use crate::shared::history::{Operation, Process};
+    use crate::guarantees::mutations::{Edit, Mutation};
     use crate::shared::noticed::EditOutcome::{self, Done, GuardFailed, NotApplied, Unknown};
-    use crate::shared::noticed::{ApplicationEvent, Noticed, checkpoint_name};
-
-    /// A home that no recorded checkpointer has.
-    const HOME: NodeId = 99;
+    use crate::shared::noticed::{ApplicationEvent, checkpoint_name};
 
     fn depose(token: u64) -> ApplicationEvent {
         ApplicationEvent::Deposed { token: token.to_string() }
@@ -177,12 +171,7 @@ pub mod tests {
 
     /// Replaces the events of all applications.
     fn only(edit: &mut Edit, events: &[ApplicationEvent]) -> Option<String> {
-        edit.remove(|event| event.process == Process::Application);
-        for (position, event) in (1..).zip(events) {
-            let noticed = Noticed { home: HOME, event: event.clone() };
-            edit.add(position * MS, Process::Application, None, Operation::Noticed(noticed));
-        }
-        Some(checkpoint_name(HOME))
+        Some(checkpoint_name(edit.replace_applications(events.iter().cloned())))
     }
 
     /// Adds the events after one correct round, which leaves the lock with the fencing token 2.

@@ -21,6 +21,8 @@ pub enum GuaranteeId {
     TokensRise,
     StaleOwnersFenced,
     GuardsHold,
+    CheckpointsAdvance,
+    WholeReads,
     MinorityRefuses,
     MajorityGoesOn,
     ServesAgain,

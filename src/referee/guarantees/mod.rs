@@ -23,6 +23,7 @@ mod verdict;
 mod agreement;
 mod all_answer;
 mod answers_fit;
+mod checkpoints_advance;
 mod digests_match;
 mod durable;
 mod fresh_reads;
@@ -51,6 +52,7 @@ mod stale_owners_fenced;
 mod tokens_rise;
 mod watch_exact;
 mod watch_view;
+mod whole_reads;
 mod writes_stay_done;
 
 use rayon::prelude::*;
@@ -98,6 +100,8 @@ guarantees! {
     tokens_rise,
     stale_owners_fenced,
     guards_hold,
+    checkpoints_advance,
+    whole_reads,
     minority_refuses,
     majority_goes_on,
     serves_again,

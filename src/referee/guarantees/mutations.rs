@@ -28,6 +28,7 @@ use crate::shared::finished::FinishedRun;
 use crate::shared::history::{
     EventKind, FailureCause, HistoryEvent, Operation, Process, Side, View,
 };
+use crate::shared::noticed::{ApplicationEvent, Noticed};
 
 /// A millisecond in nanoseconds, the unit of all times in a history.
 pub const MS: u64 = 1_000_000;
@@ -220,6 +221,20 @@ pub struct Edit {
 }
 
 impl Edit {
+    /// Replaces the events of all applications. Returns the home of the new ones.
+    pub fn replace_applications(
+        &mut self,
+        events: impl Iterator<Item = ApplicationEvent>,
+    ) -> NodeId {
+        let home = 99;
+        self.remove(|event| event.process == Process::Application);
+        for (position, event) in (1..).zip(events) {
+            let noticed = Operation::Noticed(Noticed { home, event });
+            self.add(position * MS, Process::Application, None, noticed);
+        }
+        home
+    }
+
     /// Chooses one of the candidates at random.
     pub fn pick<T>(&mut self, candidates: impl IntoIterator<Item = T>) -> Option<T> {
         candidates.into_iter().choose(&mut self.rng)

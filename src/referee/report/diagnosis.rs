@@ -129,6 +129,8 @@ const READS: &[GuaranteeId] = &[
     Durable,
     WritesStayDone,
     GuardsHold,
+    CheckpointsAdvance,
+    WholeReads,
     NothingLost,
     NothingResurrected,
     NeverGoesBack,
@@ -200,6 +202,8 @@ const SYMPTOMS: &[Symptom] = &[
         &[],
     ),
     Symptom::always(GuardsHold, "applied a guarded write that it had to reject", &[]),
+    Symptom::always(CheckpointsAdvance, "let a holder's checkpoint go back", &[]),
+    Symptom::always(WholeReads, "showed a part of a transaction", &[]),
     Symptom::always(NeverGoesBack, "let a server go back to an older state", &[]),
     Symptom::always(OneCertainOwner, "let two clients be certain that they own one name", &[STATE]),
     Symptom::always(

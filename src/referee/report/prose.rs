@@ -128,9 +128,14 @@ pub(super) enum Linearizability {
 /// Returns whether all reads and writes of the run were linearizable, if that is known.
 pub(super) fn linearizability(found: &Findings) -> Option<Linearizability> {
     let checks = found.guarantees.iter().filter(|guarantee| {
-        // Editors and checkpointers read and write too, and have checks of their own.
-        let is_of_applications =
-            matches!(guarantee.id, GuaranteeId::WritesStayDone | GuaranteeId::GuardsHold);
+        // The applications read and write too, and have checks of their own.
+        let is_of_applications = matches!(
+            guarantee.id,
+            GuaranteeId::WritesStayDone
+                | GuaranteeId::GuardsHold
+                | GuaranteeId::CheckpointsAdvance
+                | GuaranteeId::WholeReads
+        );
         (guarantee.id.is_linearizability() || is_of_applications) && guarantee.tested
     });
     let mut violated = checks.clone().filter(|guarantee| guarantee.verdict == Verdict::Violated);

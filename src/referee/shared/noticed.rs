@@ -5,8 +5,8 @@
 //! Beside each server, their *home*, run a writer, a reader, a candidate for each lock, instances
 //! of a service, and a local copy of that service's member list. They record only what they
 //! *notice*, such as a lost lock or a blocked request. In `cp` there is also an *editor*, the only
-//! writer of a group, and a *checkpointer*, whose writes have guards. These two record the result
-//! of each call.
+//! writer of a group, a *checkpointer* and a *saver*, whose writes have guards, and a *teller*,
+//! which has transactions. These record the results of their calls.
 //!
 //! The applications' requests bypass the history, so the guarantees could not explain their
 //! entries. Those entries are therefore left out of every view, watch and list of conflicts.
@@ -38,6 +38,16 @@ pub fn edited_group(home: NodeId) -> String {
 /// Returns the name that the checkpointer beside a server writes.
 pub fn checkpoint_name(home: NodeId) -> String {
     format!("{APPLICATION_PREFIX}checkpoint-{home}")
+}
+
+/// Returns the name in which the saver beside a server keeps its progress.
+pub fn progress_name(home: NodeId) -> String {
+    format!("{APPLICATION_PREFIX}progress-{home}")
+}
+
+/// Returns the name of the group whose members are the accounts of all tellers.
+pub fn bank_group() -> String {
+    format!("{APPLICATION_PREFIX}bank")
 }
 
 /// A run, as its applications see it.
@@ -99,6 +109,12 @@ pub enum ApplicationEvent {
     Checkpointed { meta: String, token: String, outcome: EditOutcome },
     /// The checkpointer has read its checkpoint, and found this metadata.
     CheckpointRead { meta: String },
+    /// A write of the saver has returned. Each has a higher step than the one before.
+    Saved { step: u64, outcome: EditOutcome },
+    /// The saver has read its progress.
+    ProgressRead { step: u64 },
+    /// The teller has added up the balances of this many accounts.
+    Audited { source: AuditSource, accounts: usize, total: i64 },
     /// The applications have stopped, because the run ends.
     Stopped,
 }
@@ -111,7 +127,15 @@ pub enum RequestKind {
     Read,
 }
 
-/// The result of an editor's or a checkpointer's write, as the client library has reported it.
+/// The way in which a teller has read the accounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AuditSource {
+    List,
+    LocalCopy,
+}
+
+/// The result of an application's write, as the client library has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EditOutcome {

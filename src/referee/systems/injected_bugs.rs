@@ -17,7 +17,7 @@ pub(super) struct BuggySystem {
     bug: &'static str,
 }
 
-pub(super) const BUGGY: [BuggySystem; 7] = [
+pub(super) const BUGGY: [BuggySystem; 10] = [
     BuggySystem { name: "cp-local-reads", mode: Mode::Cp, bug: "local-reads" },
     BuggySystem { name: "ap-never-resolves", mode: Mode::Ap, bug: "never-resolve" },
     BuggySystem { name: "cp-loses-fsyncs", mode: Mode::Cp, bug: "lost-fsync" },
@@ -25,6 +25,9 @@ pub(super) const BUGGY: [BuggySystem; 7] = [
     BuggySystem { name: "cp-no-fencing", mode: Mode::Cp, bug: "no-fencing" },
     BuggySystem { name: "cp-ignores-epochs", mode: Mode::Cp, bug: "ignore-epochs" },
     BuggySystem { name: "cp-ignores-guards", mode: Mode::Cp, bug: "ignore-guards" },
+    BuggySystem { name: "cp-guards-without-epochs", mode: Mode::Cp, bug: "guards-without-epochs" },
+    BuggySystem { name: "cp-torn-lists", mode: Mode::Cp, bug: "torn-lists" },
+    BuggySystem { name: "cp-split-transactions", mode: Mode::Cp, bug: "split-transactions" },
 ];
 
 /// Returns the system with this name, if it is one with an injected bug.

@@ -138,6 +138,8 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
         "majority-goes-on",
         "writes-stay-done",
         "guards-hold",
+        "checkpoints-advance",
+        "whole-reads",
     ] {
         assert_eq!(verdict_on(cp, id), Verdict::Holds, "{id}: {}", shown(cp));
     }

@@ -45,6 +45,20 @@ async fn cp_that_ignores_guards_is_detected() {
     assert_detects(run(&["cp-ignores-guards"], "none", 1), "guards-hold").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: two whole comparisons"]
+async fn cp_that_shows_a_part_of_a_transaction_is_detected() {
+    assert_detects(run(&["cp-torn-lists"], "none", 1), "whole-reads").await;
+    assert_detects(run(&["cp-split-transactions"], "none", 1), "whole-reads").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a whole comparison"]
+async fn cp_whose_guards_forget_the_epoch_is_detected() {
+    let long = Run { seconds: 30, ..run(&["cp-guards-without-epochs"], "pause", 1) };
+    assert_detects(long, "checkpoints-advance").await;
+}
+
 #[test]
 #[ignore = "long: a whole comparison"]
 fn cp_that_applies_abandoned_attempts_is_detected() {

@@ -76,7 +76,6 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
     match run.running.view(node, Instant::now() + OBSERVATION_TIMEOUT).await {
         Ok(mut view) => {
             view.names.retain(|name, _| !name.starts_with(APPLICATION_PREFIX));
-            view.groups.retain(|group, _| !group.starts_with(APPLICATION_PREFIX));
             run.recorder.complete(pending, Completion::Ok(Operation::View(view.clone())));
             Some(view)
         }

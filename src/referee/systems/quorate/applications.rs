@@ -221,6 +221,12 @@ impl Applications {
         client.with_options(self.options.clone())
     }
 
+    /// Returns a new client that knows only the home, and whose reads are linearizable in `cp`.
+    pub(super) fn client_of_home(&self) -> Client {
+        let url = format!("http://{}", self.addresses[&self.home]);
+        self.builder.clone().endpoints([url]).build().expect("the URL is valid")
+    }
+
     /// Returns the settings of a client that knows all servers, with the nearest ones first.
     pub(super) fn builder_with_endpoints(&self) -> ClientBuilder {
         // Servers at the same distance are tried in a circle that begins at the home, so that the

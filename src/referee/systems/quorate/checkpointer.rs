@@ -49,16 +49,14 @@ impl Checkpointer {
     /// Returns a checkpointer with the home and the network of these applications.
     pub fn beside(applications: &Applications) -> Self {
         let home = applications.home;
-        let url = format!("http://{}", applications.addresses[&home]);
         let anywhere = applications.builder_with_endpoints().timeout(CALL_TIMEOUT);
-        let at_home = applications.builder.clone().endpoints([url]).timeout(CALL_TIMEOUT);
         Self {
             run: applications.run.clone(),
             home,
             lock: format!("{APPLICATION_PREFIX}leader-{home}").parse().expect("the name is valid"),
             checkpoint: checkpoint_name(home),
             anywhere: anywhere.build().expect("the URLs are valid"),
-            at_home: at_home.build().expect("the URL is valid"),
+            at_home: applications.client_of_home().with_timeout(CALL_TIMEOUT),
         }
     }
 

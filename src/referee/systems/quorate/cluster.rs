@@ -27,6 +27,8 @@ use super::checkpointer::Checkpointer;
 use super::client::{self, ConsistencyOptions, RegistryClient};
 use super::editor::Editor;
 use super::node::Node;
+use super::saver::Saver;
+use super::teller::Teller;
 use super::{POLL_PERIOD, watch};
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::ActionName;
@@ -151,6 +153,8 @@ impl Running for Cluster {
             if self.mode == Mode::Cp {
                 tasks.spawn(Editor::beside(&applications).run_until(end));
                 tasks.spawn(Checkpointer::beside(&applications).run_until(end));
+                tasks.spawn(Saver::beside(&applications).run_until(end));
+                tasks.spawn(Teller::beside(&applications).run_until(end));
             }
             tasks.spawn(applications.run_until(end));
         }

@@ -52,14 +52,12 @@ impl Editor {
     /// Returns an editor with the home and the network of these applications.
     pub fn beside(applications: &Applications) -> Self {
         let home = applications.home;
-        let url = format!("http://{}", applications.addresses[&home]);
-        let reader = applications.builder.clone().endpoints([url]);
         Self {
             run: applications.run.clone(),
             home,
             group: edited_group(home),
             writers: applications.builder_with_endpoints().timeout(WRITE_TIMEOUT),
-            reader: reader.build().expect("the URL is valid"),
+            reader: applications.client_of_home(),
         }
     }
 

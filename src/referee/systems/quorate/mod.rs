@@ -12,6 +12,8 @@
 //! - [`applications`]: locks and a service with the client library, behind [`application_network`]
 //! - [`editor`]: an application that looks for late effects of the library's retries
 //! - [`checkpointer`]: an application that looks for guarded writes of deposed leaders
+//! - [`saver`]: an application that looks for a holder's checkpoint that goes back
+//! - [`teller`]: an application that looks for lists and copies with a part of a transaction
 
 mod application_network;
 pub mod applications;
@@ -23,6 +25,8 @@ mod faults;
 mod members;
 mod node;
 mod power;
+mod saver;
+mod teller;
 pub mod watch;
 
 use std::time::Duration;

@@ -195,6 +195,9 @@ impl Guarantees {
             | ApplicationEvent::Deposed { .. }
             | ApplicationEvent::Checkpointed { .. }
             | ApplicationEvent::CheckpointRead { .. }
+            | ApplicationEvent::Saved { .. }
+            | ApplicationEvent::ProgressRead { .. }
+            | ApplicationEvent::Audited { .. }
             | ApplicationEvent::Stopped => {}
         }
         Ok(())

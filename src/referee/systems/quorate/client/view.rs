@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::largest_page;
 use super::responses::{has_group, mismatch, to_failure};
 use crate::shared::history::{Conflict, FailureCause, View};
+use crate::shared::noticed::APPLICATION_PREFIX;
 
 /// Reads the local state of one node. This takes several requests, so it is not atomic.
 pub async fn read_view(
@@ -39,6 +40,10 @@ pub async fn read_view(
 
     let mut groups = BTreeMap::new();
     for group in reader.groups().await? {
+        // No view keeps the groups of the applications, and one of them is long.
+        if group.as_str().starts_with(APPLICATION_PREFIX) {
+            continue;
+        }
         let members = reader.members(&group).await?;
         groups.insert(group.into(), members);
     }
