@@ -132,6 +132,8 @@ type Command struct {
 	fields commandFields
 	guards []guardFields
 	ttl    time.Duration
+	// isOverdue is true if the command cleans up after a lease that could not be renewed.
+	isOverdue bool
 	// conditions counts the options that exclude each other.
 	conditions int
 	// err is the first mistake in the command, which is reported when the command is used.
@@ -296,6 +298,9 @@ func (c *Command) request() *request {
 	}
 	if c.isDelete() {
 		r.decode = decodeAs[deletion]
+		if c.isOverdue {
+			r.header = http.Header{causeHeader: {causeExpiry}}
+		}
 		return r
 	}
 

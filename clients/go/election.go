@@ -12,9 +12,10 @@ const queueWait = 3 * time.Second
 
 // Lead waits until this process holds a name, runs work, and releases the name when work returns.
 //
-// The context of work is cancelled when ctx is, and when the name is lost, as [Held.Context]
-// describes. The work must then return promptly. After a loss, Lead discards its result, and
-// campaigns again. Otherwise Lead returns that result, or the error of its campaign.
+// The context of work is cancelled when ctx is, and when the name is lost or asked for, as
+// [Held.Context] describes. The work must then return promptly, and may save a last checkpoint with
+// [Held.Owned]. After a loss or a yield, Lead discards its result, and campaigns again. Otherwise
+// Lead returns that result, or the error of its campaign.
 //
 // When ctx is cancelled, Lead still waits for the release, for up to the client's timeout, so that
 // the next candidate takes over immediately. It never waits beyond the deadline of ctx.
@@ -41,7 +42,7 @@ func (c *Client) Lead(
 		isLost, err := leader.run(ctx, work)
 		if isLost && ctx.Err() == nil {
 			c.log.Warn("quorate: no longer the leader, and campaigning again",
-				"name", name, "cause", context.Cause(leader.valid))
+				"name", name, "cause", context.Cause(leader.active))
 			continue
 		}
 		c.warnOfRelease(leader.Release(releasing))
@@ -66,10 +67,10 @@ func (h *Held) run(
 	held := h.Context()
 	check := func() {
 		if held.Err() != nil {
-			cancel(context.Cause(h.valid))
+			cancel(context.Cause(h.active))
 		}
 	}
-	defer context.AfterFunc(h.valid, check)()
+	defer context.AfterFunc(h.active, check)()
 
 	err = work(&checkedContext{term, check}, h)
 
@@ -77,7 +78,7 @@ func (h *Held) run(
 	if errors.Is(err, ErrGuardFailed) && held.Err() == nil {
 		h.lease.renew(term, h.lease.client.clock.now())
 	}
-	return held.Err() != nil && errors.Is(context.Cause(h.valid), ErrLost), err
+	return held.Err() != nil && errors.Is(context.Cause(h.active), ErrLost), err
 }
 
 // Campaign waits until this process holds a name, under a lease of its own. Candidates get the name
@@ -118,7 +119,7 @@ func (c *Client) campaign(ctx context.Context, command Command) (*Held, *Lease, 
 		}
 
 		// The revocation ends the place in the queue, or gives the name back.
-		isLost := !l.isValid() && errors.Is(context.Cause(l.valid), ErrLost)
+		isLost := !l.isActive() && errors.Is(context.Cause(l.active), ErrLost)
 		l.revoke()
 		if !isLost || ctx.Err() != nil {
 			return nil, l, w.giveUp(ctx, err)
@@ -128,7 +129,7 @@ func (c *Client) campaign(ctx context.Context, command Command) (*Held, *Lease, 
 
 // Campaign is like [Client.Campaign], but uses this lease, which saves two writes for each term. It
 // also waits for the other goroutines that hold the name under this lease, and fails if the lease
-// is lost or closed.
+// is lost, closed or asked to yield.
 func (l *Lease) Campaign(
 	ctx context.Context, name, owner string, options ...Option,
 ) (*Held, error) {
@@ -170,7 +171,7 @@ func checkCampaign(command *Command) error {
 // waitUntilUnheld returns a turn during which the lease does not hold an entry. The servers cannot
 // tell two goroutines with the same lease and owner apart, and would grant the name to both.
 func (l *Lease) waitUntilUnheld(ctx context.Context, k key) (*turn, error) {
-	ctx, cancel := cancelledWith(ctx, l.valid)
+	ctx, cancel := cancelledWith(ctx, l.active)
 	defer cancel()
 
 	for ctx.Err() == nil {
@@ -195,6 +196,7 @@ func (l *Lease) waitUntilUnheld(ctx context.Context, k key) (*turn, error) {
 
 // leaveQueue gives up a place, and the name if it was granted meanwhile. A registration that does
 // not wait ends the place, and its epoch keeps a late attempt from joining again (protocol C21).
+// The servers end the place even if they reject the request for lack of a permission.
 func (l *Lease) leaveQueue(command Command) error {
 	command.fields.Lease = l.ID()
 	var entry Entry
@@ -205,7 +207,7 @@ func (l *Lease) leaveQueue(command Command) error {
 	if err != nil {
 		return err
 	}
-	return l.delete(&entry)
+	return l.delete(&entry, l.isOverdue())
 }
 
 // waiter is the state of one campaign.
@@ -218,9 +220,9 @@ type waiter struct {
 	lastReason error
 }
 
-// wait repeats the registration until the name is granted under a lease that is still valid.
+// wait repeats the registration until the name is granted under a lease that is still active.
 func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
-	ctx, cancel := cancelledWith(ctx, l.valid)
+	ctx, cancel := cancelledWith(ctx, l.active)
 	defer cancel()
 
 	command := w.command
@@ -236,7 +238,7 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 	defer cancelUntimed()
 	var taken *response
 
-	for l.isValid() {
+	for l.isActive() {
 		callCtx := ctx
 		if taken != nil {
 			callCtx = untimed
@@ -245,11 +247,11 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 		isUnknown := errors.Is(err, ErrUnknownOutcome)
 		w.mayHavePlace = w.mayHavePlace || err == nil || isUnknown || errors.Is(err, codeQueued)
 		switch {
-		case err == nil && l.isValid():
+		case err == nil && l.isActive():
 			return *response.value.(*Entry), nil
 		case err == nil:
-			// This process was paused while it waited.
-		case taken != nil && ctx.Err() != nil && l.isValid():
+			// This process was paused while it waited, or the lease was asked to yield.
+		case taken != nil && ctx.Err() != nil && l.isActive():
 			return Entry{}, stillTaken(taken, r)
 		case errors.Is(err, codeQueued):
 			taken = response
@@ -265,7 +267,7 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 			taken = nil
 		}
 	}
-	return Entry{}, notSent(command.String(), context.Cause(l.valid))
+	return Entry{}, notSent(command.String(), context.Cause(l.active))
 }
 
 // stillTaken returns the error of a wait whose last response has said that the name is taken. It

@@ -23,6 +23,9 @@ type Entry struct {
 	MetaOmitted bool `json:"meta_omitted,omitempty"`
 	// Lease is the id of the lease with which the entry ends, or empty.
 	Lease string `json:"lease,omitempty"`
+	// Lingering says that the lease has ended, and that the entry only stays for a while. Its owner
+	// no longer holds it, and its fencing token is no longer current.
+	Lingering bool `json:"lingering,omitempty"`
 	// Token identifies the grant, and stays the same when the metadata changes.
 	Token Token `json:"token"`
 	// Revision identifies the last change of the entry.
@@ -76,6 +79,7 @@ func appendRows(entries []Entry, text string) ([]Entry, error) {
 		}
 		revision := Revision(cmp.Or(columns[4], columns[3]))
 		e := Entry{Token: Token{columns[3]}, Revision: revision, Lease: columns[5], Node: node}
+		e.Lingering = strings.Contains(columns[0], "l")
 
 		switch flags := columns[0]; {
 		case strings.HasPrefix(flags, "n"):

@@ -22,6 +22,10 @@ var (
 	// ErrLost is the cause with which the context of a lease or of a held entry is cancelled when
 	// the client can no longer rely on it.
 	ErrLost = errors.New("quorate: lost")
+	// ErrYielded is the cause with which such a context is cancelled when the holder is asked to
+	// hand over. The holder can still save a checkpoint; see [Held.Owned]. The error also matches
+	// [ErrLost], because the work has to stop all the same.
+	ErrYielded error = yieldError{}
 	// ErrReleased is the cause with which such a context is cancelled by its own holder.
 	ErrReleased = errors.New("quorate: released by its holder")
 	// ErrClosed means that the client, or the local copy, has been closed.
@@ -33,6 +37,16 @@ var (
 	ErrNeedsCP = errors.New("quorate: the Go client holds leases only in the mode cp: set Mode " +
 		"to quorate.CP, or register the service with `quorate agent`, which holds it in ap")
 )
+
+type yieldError struct{}
+
+func (yieldError) Error() string {
+	return "quorate: asked to yield"
+}
+
+func (yieldError) Unwrap() error {
+	return ErrLost
+}
 
 // Code is an error code of the HTTP API. Use [errors.Is] to check an error for a code, also for one
 // without a constant: errors.Is(err, quorate.Code("registry_full")).
@@ -85,6 +99,7 @@ type Error struct {
 	// outcome is nil unless the call is a write.
 	outcome       error
 	isUnavailable bool
+	isYielded     bool
 	failures      []*failure
 	// causes has the reasons that lie with the client, such as an ended context.
 	causes []error
@@ -153,6 +168,7 @@ type problem struct {
 	Guard   string `json:"guard"`
 	Command *int   `json:"command"`
 	Epoch   int64  `json:"epoch"`
+	Yielded bool   `json:"yielded"`
 }
 
 // failure is the result of an attempt that has not succeeded. It has either a problem or err.
@@ -281,6 +297,7 @@ func (all *failures) toError(call string, isWrite bool) *Error {
 	e.Code = first.Code
 	e.Current = first.Current
 	e.Guard = first.Guard
+	e.isYielded = first.Yielded
 	e.isUnavailable = first.isTemporary()
 	if first.isFinal() && !all.mayBeApplied {
 		e.failures = e.failures[:1]

@@ -15,7 +15,10 @@ type Held struct {
 	// ownsLease is true if the lease has no other purpose, and so is revoked with the entry.
 	ownsLease bool
 
-	// valid is a child of the lease's context.
+	// active is a child of valid, and is also cancelled when the holder is asked to yield.
+	active context.Context
+	stop   context.CancelCauseFunc
+	// valid is a child of the lease's context of that name.
 	valid context.Context
 	end   context.CancelCauseFunc
 	// forgotten is closed when the entry is removed from the lease's entries.
@@ -24,10 +27,17 @@ type Held struct {
 	release func() *task
 }
 
-// Context returns a context that is cancelled when the entry can no longer be relied on. That is
-// when [Lease.Context] is cancelled, or at the next keep-alive after another client has deleted the
+// Context returns a context that is cancelled when the work has to stop. That is when
+// [Lease.Context] is cancelled, or at the next keep-alive after another client has deleted the
 // entry or taken it over. Its [context.Cause] then matches [ErrLost].
 func (h *Held) Context() context.Context {
+	return &checkedContext{h.active, h.lease.checkDeadline}
+}
+
+// Owned returns the context for the last checkpoint of work that is stopping. Unlike
+// [Held.Context], it outlasts a request to yield, and is cancelled only when the entry is really
+// lost or released. After a yield, that is at most one TTL later.
+func (h *Held) Owned() context.Context {
 	return &checkedContext{h.valid, h.lease.checkDeadline}
 }
 
@@ -65,7 +75,7 @@ func (h *Held) startRelease() *task {
 	// The turn is queued before anybody can learn of the release. A later registration would
 	// otherwise inherit this fencing token, and the deletion would hit it (protocol H12).
 	turn := l.queueTurn(h.entry.key())
-	l.checkDeadline()
+	isOverdue := l.isOverdue()
 	h.end(ErrReleased)
 
 	return l.client.tasks.start(func() error {
@@ -76,16 +86,19 @@ func (h *Held) startRelease() *task {
 			return nil
 		default:
 			defer h.forget()
-			return l.delete(&h.entry)
+			return l.delete(&h.entry, isOverdue)
 		}
 	})
 }
 
 // delete deletes a grant, and keeps trying until the lease is closed. The caller has its turn.
-func (l *Lease) delete(entry *Entry) error {
+func (l *Lease) delete(entry *Entry, isOverdue bool) error {
+	command := deleteCommand(entry)
+	command.isOverdue = isOverdue
+
 	// The epoch shuts out the abandoned attempts that could bring the entry back.
 	err := persist(l.open, func() error {
-		_, err := l.client.execute(l.open, deleteCommand(entry), &l.epochs)
+		_, err := l.client.execute(l.open, command, &l.epochs)
 		return err
 	})
 	switch {
@@ -165,15 +178,6 @@ func (l *Lease) bind(ctx context.Context, command Command) (*Held, error) {
 	return l.hold(entry, false), nil
 }
 
-// noteRejection ends the lease if an error shows that it is gone, and returns that error.
-func (l *Lease) noteRejection(err error) error {
-	if rejection := (*Error)(nil); lacksLease(err) && errors.As(err, &rejection) {
-		l.end(errLeaseEnded)
-		return rejection.because(context.Cause(l.valid))
-	}
-	return err
-}
-
 // hold records a grant, so that the keep-alives check it. The caller has its turn.
 func (l *Lease) hold(entry Entry, ownsLease bool) *Held {
 	if old := l.held(entry.key()); old != nil {
@@ -186,10 +190,14 @@ func (l *Lease) hold(entry Entry, ownsLease bool) *Held {
 
 	h := &Held{lease: l, entry: entry, ownsLease: ownsLease, forgotten: make(chan struct{})}
 	h.valid, h.end = context.WithCancelCause(l.valid)
+	h.active, h.stop = context.WithCancelCause(h.valid)
 	h.release = sync.OnceValue(h.startRelease)
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if context.Cause(l.active) == errLeaseYielded {
+		h.stop(errLeaseYielded)
+	}
 	l.entries[entry.key()] = h
 	l.client.heldNames.put(h, entry.Revision)
 	return h

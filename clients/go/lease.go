@@ -22,6 +22,10 @@ const (
 	keepAliveTimeout = 5 * time.Second
 	// keepAliveTokensMax is the number of fencing tokens that a server checks in one request.
 	keepAliveTokensMax = 1_000
+
+	// A cleanup has this header if its lease is overdue.
+	causeHeader = "Quorate-Cause"
+	causeExpiry = "expiry"
 )
 
 var (
@@ -31,6 +35,8 @@ var (
 		"stop the work, and acquire it again", ErrLost)
 	errLeaseEnded = fmt.Errorf("%w the lease, because it has expired or was revoked: "+
 		"stop the work, and acquire it again", ErrLost)
+	errLeaseYielded = fmt.Errorf("%w the lease: stop the work, close the lease, "+
+		"and acquire it again", ErrYielded)
 )
 
 // Lease keeps itself alive, and holds names and members that end with it. Close it once the work
@@ -43,6 +49,7 @@ type Lease struct {
 	//   - The deadline is extended only after the entries were checked. Otherwise the owner of a
 	//     deleted name would keep working for as long as its lease lives.
 	//   - A loss is final, because the holder may have acted on it.
+	//   - A yield cancels only active. The deadline stays in force, and is never extended again.
 
 	client *Client
 	ttl    time.Duration
@@ -54,6 +61,9 @@ type Lease struct {
 	// resumed requests a keep-alive after the machine was suspended.
 	resumed chan struct{}
 
+	// active is a child of valid, and is also cancelled when the lease is asked to yield.
+	active context.Context
+	stop   context.CancelCauseFunc
 	// valid is cancelled when the lease is lost or closed.
 	valid context.Context
 	end   context.CancelCauseFunc
@@ -113,6 +123,7 @@ func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error
 	l.epochs.incarnation = response.incarnation
 	l.open, l.closeOpen = context.WithCancelCause(c.open)
 	l.valid, l.end = context.WithCancelCause(l.open)
+	l.active, l.stop = context.WithCancelCause(l.valid)
 	l.revoke = sync.OnceValue(l.startRevocation)
 	l.extend(sent, ttl)
 
@@ -124,6 +135,8 @@ func (c *Client) NewLease(ctx context.Context, ttl time.Duration) (*Lease, error
 		defer l.expiry.Stop()
 		defer stopNotifying()
 		l.keepAlive(sent)
+		// After a yield, the timer still has to end the lease at its deadline.
+		<-l.valid.Done()
 	}()
 	return l, nil
 }
@@ -143,12 +156,13 @@ func (l *Lease) ID() string {
 
 // Context returns a context that is cancelled before the lease can expire: once nine tenths of the
 // TTL have passed since the last successful keep-alive was sent. Its [context.Cause] then matches
-// [ErrLost].
+// [ErrLost]. It is also cancelled, with [ErrYielded], when `quorate yield` asks for one of the
+// lease's names. Close the lease then, once all its work has stopped.
 //
 // Its methods read the clock, so they are right even immediately after the process was paused or
 // the machine was suspended. Check Err before each step that needs the lease.
 func (l *Lease) Context() context.Context {
-	return &checkedContext{l.valid, l.checkDeadline}
+	return &checkedContext{l.active, l.checkDeadline}
 }
 
 // Close cancels the contexts of the lease and of its entries, and revokes the lease, which deletes
@@ -158,13 +172,17 @@ func (l *Lease) Close(ctx context.Context) error {
 }
 
 func (l *Lease) startRevocation() *task {
-	l.checkDeadline()
+	header := http.Header{}
+	if l.isOverdue() {
+		header.Set(causeHeader, causeExpiry)
+	}
 	l.closeOpen(ErrReleased)
 
 	c := l.client
 	r := &request{
 		method:  http.MethodDelete,
 		path:    l.path(),
+		header:  header,
 		decode:  decodeAs[deletion],
 		resend:  resendInTurn,
 		lease:   &l.epochs,
@@ -222,6 +240,44 @@ func (l *Lease) isValid() bool {
 	return l.valid.Err() == nil
 }
 
+// isActive returns whether the lease is valid, and has not been asked to yield.
+func (l *Lease) isActive() bool {
+	return l.isValid() && l.active.Err() == nil
+}
+
+// isOverdue returns whether the lease was lost because it could not be renewed. A cleanup that
+// begins then tells the servers so, or their history would call it a release (protocol C23).
+func (l *Lease) isOverdue() bool {
+	l.checkDeadline()
+	cause := context.Cause(l.valid)
+	return cause == errUnrenewed || cause == errLeaseEnded
+}
+
+// yield asks all work under the lease to stop. The entries and their guards stay valid.
+func (l *Lease) yield() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.stop(errLeaseYielded)
+	for _, h := range l.entries {
+		h.stop(errLeaseYielded)
+	}
+}
+
+// noteRejection ends or yields the lease if an error says so, and returns that error.
+func (l *Lease) noteRejection(err error) error {
+	var rejection *Error
+	if !lacksLease(err) || !errors.As(err, &rejection) {
+		return err
+	}
+
+	if rejection.isYielded {
+		l.yield()
+	} else {
+		l.end(errLeaseEnded)
+	}
+	return rejection.because(context.Cause(l.active))
+}
+
 func (l *Lease) onExpiryTimer() {
 	if l.isValid() {
 		l.expiry.Reset(l.remaining())
@@ -242,7 +298,7 @@ func (l *Lease) keepAlivePeriod() time.Duration {
 	return min(l.ttl/3, keepAlivePeriodMax)
 }
 
-// keepAlive renews the lease until it is lost or closed.
+// keepAlive renews the lease until it is lost, closed or asked to yield.
 func (l *Lease) keepAlive(renewedAt time.Duration) {
 	clock := l.client.clock
 	log := l.client.log
@@ -257,10 +313,12 @@ func (l *Lease) keepAlive(renewedAt time.Duration) {
 		select {
 		case <-timer.C:
 		case <-l.resumed:
-		case <-l.valid.Done():
+		case <-l.active.Done():
 		}
-		if !l.isValid() {
-			if cause := context.Cause(l.valid); errors.Is(cause, ErrLost) {
+		if !l.isActive() {
+			if cause := context.Cause(l.active); cause == errLeaseYielded {
+				go log.Info("quorate: a lease was asked to yield", "lease", l.ID())
+			} else if errors.Is(cause, ErrLost) {
 				log.Warn("quorate: a lease was lost", "lease", l.ID(), "cause", cause)
 			}
 			return
@@ -276,7 +334,7 @@ func (l *Lease) keepAlive(renewedAt time.Duration) {
 			timer.Reset(jitter(min(l.ttl/20, time.Second)))
 		}
 
-		if err != nil && !isFailing && l.isValid() {
+		if err != nil && !isFailing && l.isActive() {
 			go log.Warn("quorate: a keep-alive has failed, and is repeated", "error", err)
 		}
 		isFailing = err != nil
@@ -334,10 +392,7 @@ func (l *Lease) sendKeepAlive(ctx context.Context, tokens []Token) (*renewal, er
 
 	response, err := l.client.call(ctx, r)
 	if err != nil {
-		if lacksLease(err) {
-			l.end(errLeaseEnded)
-		}
-		return nil, err
+		return nil, l.noteRejection(err)
 	}
 	return response.value.(*renewal), nil
 }

@@ -164,7 +164,7 @@ func (m *Membership) run() {
 	mayBeApplied := false
 	for {
 		var retry <-chan time.Time
-		lost := m.held.valid.Done()
+		lost := m.held.active.Done()
 		if err != nil {
 			lost = nil
 			retry = time.After(m.retryPause(err))
@@ -179,7 +179,7 @@ func (m *Membership) run() {
 		}
 
 		wasFailing := err != nil
-		wasLost := m.held.valid.Err() != nil
+		wasLost := m.held.active.Err() != nil
 		err = m.join(update)
 		mayBeApplied = mayBeApplied || errors.Is(err, ErrUnknownOutcome)
 		if m.joined.Err() != nil {
@@ -217,7 +217,7 @@ func (m *Membership) retryPause(err error) time.Duration {
 // join writes the member once, with the metadata of an update unless that is nil.
 func (m *Membership) join(update *metaUpdate) error {
 	c := m.client
-	if !m.lease.isValid() {
+	if !m.lease.isActive() {
 		lease, err := c.NewLease(m.joined, m.ttl)
 		if errors.Is(err, codeRegistryFull) {
 			// The lost lease may have survived an outage, and then lists the member until there is

@@ -59,6 +59,48 @@ func (c *Client) Member(
 	return c.readEntry(ctx, readRequest(path, decodeAs[Entry], options))
 }
 
+// History says who holds a name, and who has held it under a lease.
+type History struct {
+	// Past has up to 32 grants that have ended, oldest first.
+	Past []PastGrant `json:"past"`
+	// Current is nil if the name is free, or only lingers.
+	Current *Entry `json:"current"`
+	// Lingering is the entry while the name only lingers, and otherwise nil.
+	Lingering *Entry `json:"lingering"`
+}
+
+// PastGrant is a grant of a name that has ended. Its times are by the clocks of the servers.
+type PastGrant struct {
+	Owner        string    `json:"owner"`
+	Token        Token     `json:"token"`
+	RegisteredAt time.Time `json:"registered_at"`
+	EndedAt      time.Time `json:"ended_at"`
+	// Cause is "release" if the holder gave the name up, "expiry" if it could not renew its lease,
+	// and "intervention" if another client ended the grant, or asked the holder to yield.
+	Cause string `json:"cause"`
+	// Reason is the way in which the grant ended, such as "lease_revoked".
+	Reason string `json:"reason"`
+	// Credential is the name of the credential that ended the grant, or empty.
+	Credential string `json:"credential"`
+}
+
+// History returns the history of a name in the mode cp.
+func (c *Client) History(ctx context.Context, name string, options ...ReadOption) (History, error) {
+	if err := checkIdentifier("name", name); err != nil {
+		return History{}, &Error{call: "a history", causes: []error{err}}
+	}
+	path := key{name: name}.path() + "/history"
+	response, err := c.read(ctx, readRequest(path, decodeAs[History], options))
+	if err != nil {
+		return History{}, err
+	}
+
+	history := response.value.(*History)
+	history.Current.dropPlaceholder()
+	history.Lingering.dropPlaceholder()
+	return *history, nil
+}
+
 func readRequest(path string, decode func([]byte) (any, error), options []ReadOption) *request {
 	r := &request{method: http.MethodGet, path: path, decode: decode, resend: resendHedged}
 	for _, option := range options {

@@ -64,7 +64,7 @@ func (v *view) put(entry *Entry) {
 	case previous == nil:
 		v.report(Added, entry, nil, "")
 	case previous.Token != entry.Token || previous.Lease != entry.Lease ||
-		!bytes.Equal(previous.Meta, entry.Meta) ||
+		previous.Lingering != entry.Lingering || !bytes.Equal(previous.Meta, entry.Meta) ||
 		(entry.MetaOmitted && previous.Revision != entry.Revision):
 		v.report(Updated, entry, previous, "")
 	}

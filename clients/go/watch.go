@@ -45,7 +45,8 @@ type ChangeKind string
 const (
 	// Added means that a free name was registered, or that a member has joined.
 	Added ChangeKind = "added"
-	// Updated means that an entry has new metadata, a new lease, or a new owner and fencing token.
+	// Updated means that an entry has new metadata, a new lease, or a new owner and fencing token,
+	// or that it has begun to linger.
 	Updated ChangeKind = "updated"
 	// Removed means that a name is free, or that a member has left.
 	Removed ChangeKind = "removed"
