@@ -9,7 +9,7 @@ from typing import Any, Union
 from .entries import Entry, Guard, Meta, Token, copy_meta
 from .runtime.steps import Steps
 from .session import Session
-from .transport.fence import Fences
+from .transport.epoch import Epochs
 from .transport.request import Request, guard_bodies, register_command, register_request
 
 
@@ -65,7 +65,7 @@ def registration(
     if guards is None:
         return register_request(command)
     guards = list(guards)
-    return register_request(command, guards)._replace(fence=client._shared(Fences).find(guards))
+    return register_request(command, guards)._replace(epoch=client._shared(Epochs).find(guards))
 
 
 def transact(
@@ -75,7 +75,7 @@ def transact(
     guards = list(guards)
     bodies = [_command_body(command) for command in commands]
     leases = [each["lease"] for body in bodies for each in body.values() if each.get("lease")]
-    fence = client._shared(Fences).find(guards, leases)
+    epoch = client._shared(Epochs).find(guards, leases)
 
     def read(body: Mapping[str, Any]) -> list[Entry | bool]:
         if len(body["results"]) != len(bodies):
@@ -84,7 +84,7 @@ def transact(
 
     # The field `guards` makes a batch a transaction, even if the list is empty.
     body = {"commands": bodies, "guards": guard_bodies(guards)}
-    request = Request("POST", "batch", body, fence=fence)
+    request = Request("POST", "batch", body, epoch=epoch)
     return (yield from client.call_steps(request, read, timeout)).get()
 
 

@@ -119,12 +119,12 @@ class GuardsTest(ClusterTest):
                 self.assertEqual(client.whereis(self.data), later)
 
     def test_a_guarded_write_adopts_a_higher_epoch_and_keeps_that_of_another_lease(self):
-        fence = self.leader._state.fences[self.leader.id]
-        fence.epoch = 5
+        epoch = self.leader._state.epochs[self.leader.id]
+        epoch.number = 5
         self.cp.register(self.data, "a", guards=self.guards)
-        fence.epoch = 0
+        epoch.number = 0
         self.cp.register(self.data, "a", guards=self.guards)
-        self.assertEqual(fence.epoch, 5)
+        self.assertEqual(epoch.number, 5)
 
         for client in [self.cp, self.closing(self.client())]:
             lease = self.closing(client.lease(LONG)).id

@@ -165,13 +165,13 @@ class CpTest(LateWritesTest):
     def test_a_higher_epoch_is_adopted_also_by_a_write_that_is_sent_once(self):
         lease = self.own.lease(LONG)
         entry = lease.register(self.name, "a")
-        fence = lease._state.fences[lease.id]
+        own = lease._state.epochs[lease.id]
         body = {"owner": "a", "lease": lease.id}
 
         for epoch, query in [(7, ""), (9, f"?token={entry.token}")]:
-            headers = {"Quorate-Epoch": f"{lease.id} {fence.incarnation} {epoch}"}
+            headers = {"Quorate-Epoch": f"{lease.id} {own.incarnation} {epoch}"}
             self.other.call(Request("PUT", name_path(self.name), body, headers), dict)
-            self.own.call(Request("PUT", name_path(self.name) + query, body, fence=fence), dict)
+            self.own.call(Request("PUT", name_path(self.name) + query, body, epoch=own), dict)
         self.assertEqual(self.relay.epochs("PUT"), [0, 0, 7, 7, 9])
 
     def test_a_repair_in_flight_does_not_undo_a_write_of_the_application(self):
@@ -195,23 +195,23 @@ class CpTest(LateWritesTest):
     def test_only_writes_that_are_harmless_at_any_later_time_are_resent(self):
         lease = self.own.lease(LONG)
         entry = lease.register(self.name, "a")
-        fence = lease._state.fences[lease.id]
+        epoch = lease._state.epochs[lease.id]
         name, member = name_path(self.name), member_path(self.name, "a")
         body = {"owner": "a", "lease": lease.id}
         sent_once = [
             Request("PUT", member),
             Request("PUT", name, body),
-            Request("PUT", f"{name}?token={entry.token}", body, fence=fence),
-            Request("PUT", name, body, {"If-None-Match": "*"}, fence),
+            Request("PUT", f"{name}?token={entry.token}", body, epoch=epoch),
+            Request("PUT", name, body, {"If-None-Match": "*"}, epoch),
             Request("DELETE", name),
             Request("POST", "leases", {"lease": "chosen", "ttl_ms": 1000}),
             Request("DELETE", f"leases/{lease.id}"),
         ]
         resent = [
-            Request("PUT", name, body, fence=fence),
+            Request("PUT", name, body, epoch=epoch),
             Request("DELETE", f"{name}?token={entry.token}"),
             Request("POST", "leases", {"ttl_ms": 1000}),
-            Request("DELETE", f"leases/{lease.id}", fence=fence),
+            Request("DELETE", f"leases/{lease.id}", epoch=epoch),
         ]
 
         for request in sent_once:

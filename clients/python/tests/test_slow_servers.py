@@ -8,7 +8,7 @@ from typing import Callable
 from unittest import mock
 
 import quorate
-from quorate.transport.fence import Fence
+from quorate.transport.epoch import Epoch
 from quorate.transport.request import Request
 
 from .servers import Server, WaitingTest, in_thread, responds
@@ -22,7 +22,7 @@ GOOD = responds(
     json.dumps({**ENTRY, "lease": "a", "expires_in_ms": 60_000, "digest": "0"}),
     "quorate-incarnation: 1\r\n",
 )
-JOIN = Request("PUT", "groups/web/members/a", {"lease": "a"}, fence=Fence("a", "ap"))
+JOIN = Request("PUT", "groups/web/members/a", {"lease": "a"}, epoch=Epoch("a", "ap"))
 
 
 def slowly(handler: Handler) -> Handler:

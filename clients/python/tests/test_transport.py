@@ -13,7 +13,7 @@ from unittest import mock
 
 import quorate
 from quorate.aio import Driver
-from quorate.transport.fence import Fence
+from quorate.transport.epoch import Epoch
 from quorate.transport.request import Request
 
 from .servers import SOON, ClusterTest, Server, WaitingTest, responds
@@ -150,7 +150,7 @@ class TransportTest(WaitingTest):
         self.assertRaises(TimeLimit, client.call, request, dict)
 
     def test_an_abandoned_request_closes_its_connection_and_raises_the_epoch(self):
-        for request in [Request("GET", "names/x"), JOIN._replace(fence=Fence("a", "ap"))]:
+        for request in [Request("GET", "names/x"), JOIN._replace(epoch=Epoch("a", "ap"))]:
             has_arrived, is_closed = threading.Event(), threading.Event()
 
             def waits(connection):
@@ -161,7 +161,7 @@ class TransportTest(WaitingTest):
             self.interrupt(self.client(waits, GOOD), request, has_arrived)
             self.assertTrue(is_closed.wait(SOON))
             self.assertEqual(self.servers[1].requests, [])
-        self.assertEqual(request.fence.epoch, 1)
+        self.assertEqual(request.epoch.number, 1)
 
 
 class AwaitedTransportTest(TransportTest):

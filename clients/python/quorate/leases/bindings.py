@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from ..entries import Entry, Token, entry_path
 from ..errors import LeaseLost
-from ..transport.fence import HeldName
+from ..transport.epoch import HeldName
 from .cleanup import Orphan
 from .losses import entry_lost
 
@@ -52,7 +52,7 @@ class Binding:
     is_outdated: bool = False
     #: Identifies the repair in flight. None once the application has overtaken that repair.
     repair: object | None = None
-    #: Keeps a name of `cp` listed in `Fences`.
+    #: Keeps a name of `cp` listed in `Epochs`.
     held: HeldName | None = None
     #: The thread that bound the entry first.
     thread: threading.Thread = field(default_factory=threading.current_thread)

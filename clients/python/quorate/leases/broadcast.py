@@ -27,7 +27,7 @@ from ..runtime import background
 from ..runtime.steps import run
 from ..transport.backoff import backoff
 from ..transport.endpoint import Endpoint
-from ..transport.fence import Fence
+from ..transport.epoch import Epoch
 from ..transport.request import Request
 from ..transport.response import combine
 from ..transport.transport import Transport
@@ -46,12 +46,12 @@ class Broadcast:
         self._client = client
         self._deadline = deadline
 
-    def revoke(self, fences: list[Fence], bindings: list[Binding]) -> None:
+    def revoke(self, epochs: list[Epoch], bindings: list[Binding]) -> None:
         """Revokes leases. If a server does not know a lease, deletes the entries there by fencing
         token, because the server that has the lease may be unreachable. The deletions spread when
         the partition heals.
         """
-        self._on_all_servers(lambda server: self._revoke_at(server, fences, bindings))
+        self._on_all_servers(lambda server: self._revoke_at(server, epochs, bindings))
 
     def has_twin(self, path: str, entry: Entry, leases: list[str]) -> bool:
         """Returns true if any server lists the same holder under a lease not in `leases`."""
@@ -70,12 +70,12 @@ class Broadcast:
 
         return any(self._on_all_servers(end_all_at))
 
-    def _revoke_at(self, server: Endpoint, fences: list[Fence], bindings: list[Binding]) -> None:
-        leases = [fence.lease for fence in fences]
+    def _revoke_at(self, server: Endpoint, epochs: list[Epoch], bindings: list[Binding]) -> None:
+        leases = [epoch.lease for epoch in epochs]
         unknown = set()
-        for fence in fences:
-            if not self._send(server, revoke_request(fence), bool, unless="lease_unknown"):
-                unknown.add(fence.lease)
+        for epoch in epochs:
+            if not self._send(server, revoke_request(epoch), bool, unless="lease_unknown"):
+                unknown.add(epoch.lease)
 
         for binding in bindings:
             tokens = [token for token, lease in binding.tokens.items() if lease in unknown]

@@ -23,7 +23,7 @@ from ..runtime import background
 from ..runtime.background import log
 from ..runtime.scheduling import CircuitBreaker, Pool
 from ..session import POOL_SIZE
-from ..transport.fence import Fence
+from ..transport.epoch import Epoch
 from ..transport.response import LEASE_GONE
 from . import losses
 from .bindings import Binding
@@ -124,8 +124,8 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
         return
 
     with lease.lock:
-        fences = list(reversed(lease.fences.values()))
-        attempt = functools.partial(_revoke, lease, fences, lease.bindings.copy(), queued_at)
+        epochs = list(reversed(lease.epochs.values()))
+        attempt = functools.partial(_revoke, lease, epochs, lease.bindings.copy(), queued_at)
 
     # In an outage, thousands of queued revocations must not time out one after another.
     releases = lease.client._shared(_Releases)
@@ -143,24 +143,24 @@ def revoke(lease: LeaseState, queued_at: float = math.inf) -> None:
 
 
 def _revoke(
-    lease: LeaseState, fences: list[Fence], bindings: list[Binding], queued_at: float
+    lease: LeaseState, epochs: list[Epoch], bindings: list[Binding], queued_at: float
 ) -> None:
-    """Makes one attempt to revoke leases, newest first. In `cp`, removes them from `fences`."""
+    """Makes one attempt to revoke leases, newest first. In `cp`, removes them from `epochs`."""
     client = lease.client
     deadline = time.monotonic() + client.timeout
 
     if client.mode == "ap":
-        ids = [fence.lease for fence in fences]
+        ids = [epoch.lease for epoch in epochs]
         if not client._shared(_Releases).shortcut.revoke(client, ids, queued_at):
-            Broadcast(client, deadline).revoke(fences, bindings)
+            Broadcast(client, deadline).revoke(epochs, bindings)
     else:
         # A member stays on a former lease that has survived an outage, until it has rejoined.
-        while fences:
-            reply = client.call_timed(revoke_request(fences[0]), bool, deadline - time.monotonic())
+        while epochs:
+            reply = client.call_timed(revoke_request(epochs[0]), bool, deadline - time.monotonic())
             if isinstance(reply.result, Error) and reply.result.code not in LEASE_GONE:
                 raise reply.result
             # A later attempt continues where this one has stopped.
-            del fences[0]
+            del epochs[0]
 
     lease.is_revoked = True
 
@@ -192,9 +192,9 @@ def _delete_in_cp(lease: LeaseState, entry: Entry, deadline: float) -> bool:
     if not lease.is_own(entry):
         return False
 
-    fence = lease.fences.get(entry.lease or "")
+    epoch = lease.epochs.get(entry.lease or "")
     try:
-        return lease.client.end(path, entry.token, deadline - time.monotonic(), fence)
+        return lease.client.end(path, entry.token, deadline - time.monotonic(), epoch)
     except Refused as error:
         # The lease has ended, and the membership has moved to another lease.
         if error.code in LEASE_GONE:

@@ -19,7 +19,7 @@ from .validity import Validity
 def create(lease: LeaseState, timeout: float | None = None) -> None:
     """Gives a new state its first lease id and validity."""
     created = create_lease(lease.client, lease.ttl, timeout)
-    lease.add_fence(created)
+    lease.add_epoch(created)
     lease.id, lease.validity = created.id, Validity(created.sent, created.expires_in)
 
 

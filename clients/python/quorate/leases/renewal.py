@@ -173,7 +173,7 @@ def replace(lease: LeaseState) -> None:
 
         validity = lease.validity.successor(created.sent, created.expires_in)
         lease.former.append(lease.id)
-        lease.add_fence(created)
+        lease.add_epoch(created)
         lease.id, lease.validity = created.id, validity
         lease.seen_conflicts = []
 

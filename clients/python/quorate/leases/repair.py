@@ -177,8 +177,8 @@ def _update_name(
     lease: LeaseState, lease_id: str, path: str, body: Mapping[str, Any], token: Token
 ) -> Entry | None:
     """Writes the metadata of one grant. Returns None if the server does not have that grant."""
-    fence = lease.fences.get(lease_id)
-    request = Request("PUT", f"{path}?token={token}", {**body, "lease": lease_id}, fence=fence)
+    epoch = lease.epochs.get(lease_id)
+    request = Request("PUT", f"{path}?token={token}", {**body, "lease": lease_id}, epoch=epoch)
     result = lease.client.call_timed(request, Entry.read).result
     return None if isinstance(result, Refused) else result
 
@@ -226,7 +226,7 @@ def check_entries(lease: LeaseState, lease_id: str) -> list[Binding]:
             elif path in lease.bindings.writing:
                 # The grant becomes a stray one if this write fails.
                 is_settled = False
-            elif path in lease.fences[lease_id].abandoned or entry.token in lease.bindings.deleted:
+            elif path in lease.epochs[lease_id].abandoned or entry.token in lease.bindings.deleted:
                 ending.delete_stray(lease, entry)
                 is_settled = False
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ..encoding import segment
 from ..errors import NotApplied, Refused
 from ..runtime.steps import run
-from ..transport.fence import Fence
+from ..transport.epoch import Epoch
 from ..transport.request import Request
 from ..transport.response import Health, Reply
 from ..transport.search import SEARCH_WAIT_MAX
@@ -129,5 +129,5 @@ def _read_batch_result(result: Mapping[str, Any]) -> KeepAliveResult | Refused:
     return Refused(result["code"], result["title"], detail, retryable=result["retryable"])
 
 
-def revoke_request(fence: Fence) -> Request:
-    return Request("DELETE", f"leases/{segment(fence.lease)}", fence=fence)
+def revoke_request(epoch: Epoch) -> Request:
+    return Request("DELETE", f"leases/{segment(epoch.lease)}", epoch=epoch)

@@ -31,7 +31,7 @@ from ..runtime.background import log
 from ..runtime.clock import now
 from ..runtime.scheduling import Job
 from ..session import Session
-from ..transport.fence import Fence, Fences
+from ..transport.epoch import Epoch, Epochs
 from . import losses
 from .bindings import Binding, Bindings
 from .requests import Created
@@ -102,8 +102,8 @@ class LeaseState:
         self.bindings = Bindings()
         #: The ids of the former leases, oldest first.
         self.former: deque[str] = deque(maxlen=FORMER_MAX)
-        #: The fences of the former leases and the current one by id, oldest first.
-        self.fences: dict[str, Fence] = {}
+        #: The epochs of the former leases and the current one by id, oldest first.
+        self.epochs: dict[str, Epoch] = {}
         #: The ids of the conflict records that the next keep-alive acknowledges.
         self.seen_conflicts: list[str] = []
         #: The ids of the leases under which missing entries are being restored.
@@ -247,12 +247,12 @@ class LeaseState:
 
     # Ordering the writes
 
-    def add_fence(self, created: Created) -> None:
+    def add_epoch(self, created: Created) -> None:
         """Starts the epochs of a lease that is about to become the current one."""
-        fence = Fence(created.id, self.client.mode, created.incarnation)
-        self.fences[created.id] = self.client._shared(Fences).by_lease[created.id] = fence
-        if len(self.fences) > FORMER_MAX + 1:
-            del self.fences[next(iter(self.fences))]
+        epoch = Epoch(created.id, self.client.mode, created.incarnation)
+        self.epochs[created.id] = self.client._shared(Epochs).by_lease[created.id] = epoch
+        if len(self.epochs) > FORMER_MAX + 1:
+            del self.epochs[next(iter(self.epochs))]
 
     def begin_write(self, path: str) -> None:
         """Keeps repairs away from an entry that the application writes, until `end_write`."""
@@ -268,8 +268,8 @@ class LeaseState:
         """Abandons a repair in flight, which could otherwise undo the application's next write."""
         if binding.repair:
             binding.repair = None
-            fence = self.fences[self.id]
-            fence.abandon(fence.epoch, binding.path)
+            epoch = self.epochs[self.id]
+            epoch.abandon(epoch.number, binding.path)
 
     # Keeping the lease alive
 

@@ -16,7 +16,7 @@ from typing import Any, Callable
 from ..entries import Entry
 from ..errors import Refused
 from ..runtime.background import log
-from ..transport.fence import Fences, HeldName
+from ..transport.epoch import Epochs, HeldName
 from ..transport.request import WAIT_HEADER, Request
 from ..transport.response import LEASE_GONE
 from . import ending, losses
@@ -116,10 +116,10 @@ def put(
     query_if_free = "" if reserves else "?reserve=false"
     query = query_if_free
     body = {**body, "lease": lease_id}
-    fence = lease.fences.get(lease_id)
+    epoch = lease.epochs.get(lease_id)
 
     while True:
-        request = Request("PUT", path + query, body, headers, fence=fence, is_wanted=is_wanted)
+        request = Request("PUT", path + query, body, headers, epoch=epoch, is_wanted=is_wanted)
         try:
             return lease.client.call(request, Entry.read, deadline - time.monotonic())
         except Refused as error:
@@ -146,8 +146,8 @@ def _record(lease: LeaseState, lease_id: str, written: Binding) -> None:
         binding.is_required |= written.is_required
         binding.tokens[written.entry.token] = lease_id
         if written.entry.name and lease.client.mode == "cp":
-            binding.held = HeldName(written.entry, lease.fences[lease_id])
-            lease.client._shared(Fences).by_name[written.entry.name] = binding.held
+            binding.held = HeldName(written.entry, lease.epochs[lease_id])
+            lease.client._shared(Epochs).by_name[written.entry.name] = binding.held
 
         if lease_id == lease.id:
             lease.bindings.set_grant(binding, written.entry)

@@ -4,7 +4,7 @@ Whatever has to wait is written as `runtime.steps`, so a request needs no thread
 
 One request to one server:
 
-- `fence`: the epoch of a lease, which makes abandoned attempts harmless.
+- `epoch`: the epoch of a lease, which makes abandoned attempts harmless.
 - `request`: a request as a value, which says whether it may be sent twice.
 - `access`: access tokens and certificates that follow their files.
 - `connection`: sockets that obey a deadline.

@@ -7,7 +7,7 @@ from typing import Any, Callable, NamedTuple
 from urllib.parse import parse_qs
 
 from ..entries import Guard, Meta, check_not_empty, copy_meta, name_path
-from .fence import Fence
+from .epoch import Epoch
 
 EPOCH_HEADER = "Quorate-Epoch"
 WAIT_HEADER = "Quorate-Wait"
@@ -22,8 +22,8 @@ class Request(NamedTuple):
     path: str
     body: Mapping[str, Any] | None = None
     headers: Mapping[str, str] = {}
-    #: The fence of this client's lease that the write is under, or whose name guards the write.
-    fence: Fence | None = None
+    #: The epoch of this client's lease that the write is under, or whose name guards the write.
+    epoch: Epoch | None = None
     #: Returns false once a later write has replaced this one, so that no attempt may follow.
     is_wanted: Callable[[], bool] | None = None
     #: True if an attempt succeeds once its response begins, and the caller reads the body.
@@ -81,17 +81,17 @@ class Request(NamedTuple):
         if self.method == "DELETE":
             # Neither a fencing token nor the id of a holder's lease is ever used again.
             is_revocation = self.path.startswith("leases/")
-            return self.fence is not None if is_revocation else "token" in query
+            return self.epoch is not None if is_revocation else "token" in query
 
         # A conditional write could be rejected because of its own earlier attempt.
         is_conditional = not CONDITIONS.isdisjoint([*query, *self.headers])
-        return self.method == "PUT" and not is_conditional and self.fence is not None
+        return self.method == "PUT" and not is_conditional and self.epoch is not None
 
-    def with_epoch(self, epoch: int) -> Request:
-        """Returns the request with the header for this epoch, which only `cp` has."""
-        if not self.fence or self.fence.incarnation is None:
+    def with_epoch(self, number: int) -> Request:
+        """Returns the request with the header for this number of its epoch, which only `cp` has."""
+        if not self.epoch or self.epoch.incarnation is None:
             return self
-        header = f"{self.fence.lease} {self.fence.incarnation} {epoch}"
+        header = f"{self.epoch.lease} {self.epoch.incarnation} {number}"
         return self._replace(headers={**self.headers, EPOCH_HEADER: header})
 
 

@@ -74,7 +74,7 @@ class Response(NamedTuple):
 
     @property
     def incarnation(self) -> int | None:
-        """The incarnation of the lease that the request has created; see `Fence`."""
+        """The incarnation of the lease that the request has created; see `Epoch`."""
         header = self.headers.get("quorate-incarnation")
         return None if header is None else int(header)
 

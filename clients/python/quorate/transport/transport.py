@@ -22,8 +22,8 @@ from ..runtime.steps import NoTurn, Race, Steps, Turn, run, sleep
 from .connection import TransportError
 from .endpoint import Endpoint
 from .endpoints import Endpoints
+from .epoch import Epoch
 from .failover import Attempts
-from .fence import Fence
 from .hedge import Finished, Hedge
 from .request import Request
 from .response import (
@@ -130,15 +130,15 @@ class Transport:
             raise
 
     def end(
-        self, path: str, token: Token, timeout: float | None = None, fence: Fence | None = None
+        self, path: str, token: Token, timeout: float | None = None, epoch: Epoch | None = None
     ) -> bool:
         """Deletes the entry at a path. Returns false if it was already gone."""
-        return run(self.end_steps(path, token, timeout, fence))
+        return run(self.end_steps(path, token, timeout, epoch))
 
     def end_steps(
-        self, path: str, token: Token, timeout: float | None = None, fence: Fence | None = None
+        self, path: str, token: Token, timeout: float | None = None, epoch: Epoch | None = None
     ) -> Steps[bool]:
-        request = Request("DELETE", f"{path}?token={token}", fence=fence)
+        request = Request("DELETE", f"{path}?token={token}", epoch=epoch)
         reply = yield from self.call_steps(request, lambda body: body["ended"], timeout)
         return bool(reply.get() == "now")
 
@@ -229,15 +229,15 @@ class Transport:
     def _ask(
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Steps[Reply[T]]:
-        fence = request.fence
+        epoch = request.epoch
         while True:
             # Whoever replaces a write raises the epoch afterwards. So in this order, an attempt
             # that is no longer wanted is either not sent, or has the lower epoch.
-            epoch = fence.epoch if fence else 0
+            number = epoch.number if epoch else 0
             if request.is_wanted and not request.is_wanted():
                 raise NotApplied("superseded", "A later write has replaced this one.")
 
-            attempt = request.with_epoch(epoch)
+            attempt = request.with_epoch(number)
             cancel_at = self.endpoints.cancel_deadline(deadline)
             # A request that is sent once gets all the remaining time.
             respond_by = cancel_at if attempt.may_be_resent else deadline
@@ -245,12 +245,12 @@ class Transport:
             try:
                 return (yield from self._exchange(endpoint, attempt, read, cancel_at, respond_by))
             except EpochStale as stale:
-                if fence:
-                    fence.raise_to(stale.epoch)
+                if epoch:
+                    epoch.raise_to(stale.epoch)
             except BaseException as error:
                 # A cancellation or an exception from a signal handler abandons the attempt too.
-                if fence and not isinstance(error, NotApplied):
-                    fence.abandon(epoch, request.resource)
+                if epoch and not isinstance(error, NotApplied):
+                    epoch.abandon(number, request.resource)
                 raise
 
             if time.monotonic() >= deadline:

@@ -20,11 +20,11 @@ from weakref import WeakValueDictionary
 
 from ..entries import Entry, Guard
 
-#: Maximum number of paths that a fence remembers. Beyond that, it forgets the oldest.
+#: Maximum number of paths that a lease remembers. Beyond that, it forgets the oldest.
 ABANDONED_MAX = 1000
 
 
-class Fence:
+class Epoch:
     """The epoch of one lease that this client keeps alive. It is thread-safe.
 
     The epoch never decreases, although responses arrive in any order.
@@ -33,7 +33,7 @@ class Fence:
     def __init__(self, lease: str, mode: str, incarnation: int | None = None) -> None:
         self.lease = lease
         self.mode = mode
-        self.epoch = 0
+        self.number = 0
         #: A revision at which the lease was alive, which tells it from a later lease with the same
         #: id. None in `ap`.
         self.incarnation = incarnation
@@ -41,15 +41,15 @@ class Fence:
         self.abandoned: dict[str, None] = {}
         self._lock = threading.RLock()
 
-    def raise_to(self, epoch: int) -> None:
-        """Makes all later attempts carry at least this epoch."""
+    def raise_to(self, number: int) -> None:
+        """Makes all later attempts carry at least this number."""
         with self._lock:
-            self.epoch = max(self.epoch, epoch)
+            self.number = max(self.number, number)
 
-    def abandon(self, epoch: int, path: str) -> None:
-        """Records that an attempt with this epoch may still be applied."""
+    def abandon(self, number: int, path: str) -> None:
+        """Records that an attempt with this number may still be applied."""
         with self._lock:
-            self.raise_to(epoch + 1)
+            self.raise_to(number + 1)
 
             if self.mode == "ap":
                 self.abandoned.pop(path, None)
@@ -63,11 +63,11 @@ class HeldName:
     """The last write of a name under one of this client's leases."""
 
     entry: Entry
-    fence: Fence
+    epoch: Epoch
 
 
-class Fences:
-    """Finds the fence of a guarded write. It is thread-safe.
+class Epochs:
+    """Finds the epoch of a guarded write. It is thread-safe.
 
     The leases own the values. So a name stays here after its holder's deadline has passed, when
     its guard may still hold at the servers.
@@ -75,10 +75,10 @@ class Fences:
 
     def __init__(self) -> None:
         self.by_name: WeakValueDictionary[str, HeldName] = WeakValueDictionary()
-        self.by_lease: WeakValueDictionary[str, Fence] = WeakValueDictionary()
+        self.by_lease: WeakValueDictionary[str, Epoch] = WeakValueDictionary()
 
-    def find(self, guards: Iterable[Guard], leases: Iterable[str] = ()) -> Fence | None:
-        """Returns the fence of the lease that the commands use, or else that of the first guard
+    def find(self, guards: Iterable[Guard], leases: Iterable[str] = ()) -> Epoch | None:
+        """Returns the epoch of the lease that the commands use, or else that of the first guard
         which names one of this client's grants. A write can carry only one lease's epoch."""
         if used := set(leases):
             return self.by_lease.get(used.pop()) if len(used) == 1 else None
@@ -87,5 +87,5 @@ class Fences:
             if held := self.by_name.get(guard.name):
                 entry = held.entry
                 if str(guard.token) == str(entry.token) or str(guard.revision) == entry.revision:
-                    return held.fence
+                    return held.epoch
         return None
