@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/binary"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -15,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"unicode/utf16"
 )
 
 // access holds the settings with which a client and its servers identify each other. A setting
@@ -76,7 +79,7 @@ func (a *access) tlsConfig(host string) *tls.Config {
 }
 
 func parseAccessToken(files [][]byte) (string, error) {
-	token := strings.TrimSpace(string(files[0]))
+	token := strings.TrimSpace(strings.ReplaceAll(string(files[0]), "\ufeff", ""))
 	if token == "" || !isVisibleASCII(token) {
 		return "", errors.New("this is not an access token: " +
 			"use the one line that `quorate credential create` prints")
@@ -85,19 +88,68 @@ func parseAccessToken(files [][]byte) (string, error) {
 }
 
 func parseRoots(files [][]byte) (*x509.CertPool, error) {
+	certificates, err := parseCertificates(normalizePEM(files[0]))
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(files[0]) {
-		return nil, errors.New("the file has no certificate: give the CA's certificate in PEM")
+	for _, certificate := range certificates {
+		roots.AddCert(certificate)
 	}
-	return roots, nil
+	return roots, err
 }
 
 func parseIdentity(files [][]byte) (tls.Certificate, error) {
-	identity, err := tls.X509KeyPair(files[0], files[1])
+	chain := normalizePEM(files[0])
+	if _, err := parseCertificates(chain); err != nil {
+		return tls.Certificate{}, err
+	}
+	identity, err := tls.X509KeyPair(chain, normalizePEM(files[1]))
 	if err != nil {
 		return identity, fmt.Errorf("%w: give a certificate and its own key, both in PEM", err)
 	}
 	return identity, nil
+}
+
+// normalizePEM puts each marker at the beginning of a line, and removes comments. `cat` joins two
+// markers if the first file has no final line break, and leaves byte order marks in the middle.
+func normalizePEM(file []byte) []byte {
+	repaired := strings.ReplaceAll(string(file), "\ufeff", "")
+	repaired = strings.ReplaceAll(repaired, "----------BEGIN ", "-----\n-----BEGIN ")
+	var text []byte
+	for _, line := range strings.Split(repaired, "\n") {
+		if line = strings.TrimSpace(line); !strings.HasPrefix(line, "#") {
+			text = append(append(text, line...), '\n')
+		}
+	}
+	return text
+}
+
+// parseCertificates returns at least one certificate. It fails where the standard library skips
+// one, because a CA that is silently missing shows only when its certificates are in use.
+func parseCertificates(text []byte) ([]*x509.Certificate, error) {
+	// A marker in UTF-16 has zeros if it is read as UTF-8, and in the reverse case U+2D2D.
+	if bytes.ContainsAny(text, "\x00\u2d2d") {
+		return nil, errors.New("the file is binary, or mixes encodings: convert it to PEM in UTF-8")
+	}
+
+	var certificates []*x509.Certificate
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type == "CERTIFICATE" {
+			certificate, err := x509.ParseCertificate(block.Bytes)
+			if err != nil {
+				return nil, fmt.Errorf("%w: remove or replace that certificate", err)
+			}
+			certificates = append(certificates, certificate)
+		}
+	}
+
+	markers := bytes.Count(text, []byte("CERTIFICATE--")) + bytes.Count(text, []byte("PKCS7--"))
+	if markers != 2*len(certificates) {
+		return nil, errors.New("a certificate is incomplete or in another form: " +
+			"write each one with `openssl x509`, and join them again")
+	}
+	if markers == 0 {
+		return nil, errors.New("the file has no certificate: give one in PEM")
+	}
+	return certificates, nil
 }
 
 // reloadable is a value that follows its files, because a client may outlive its secrets (protocol
@@ -200,8 +252,7 @@ func isRegular(path string) bool {
 	return err == nil && info.Mode().IsRegular()
 }
 
-// readText reads a file whose meaningful content is ASCII. Windows may have saved it with a byte
-// order mark, or in UTF-16.
+// readText reads a file as UTF-8. Windows may have saved it in UTF-16, with a byte order mark.
 func readText(path string) ([]byte, error) {
 	file, err := os.ReadFile(path)
 	if pathErr := (*fs.PathError)(nil); errors.As(err, &pathErr) {
@@ -209,10 +260,20 @@ func readText(path string) ([]byte, error) {
 			printable(path), pathErr.Err)
 	}
 
-	if bytes.HasPrefix(file, []byte("\xff\xfe")) || bytes.HasPrefix(file, []byte("\xfe\xff")) {
-		return bytes.ReplaceAll(file[2:], []byte{0}, nil), err
+	var order binary.ByteOrder
+	switch {
+	case bytes.HasPrefix(file, []byte("\xff\xfe")):
+		order = binary.LittleEndian
+	case bytes.HasPrefix(file, []byte("\xfe\xff")):
+		order = binary.BigEndian
+	default:
+		return file, err
 	}
-	return bytes.TrimPrefix(file, []byte("\ufeff")), err
+	units := make([]uint16, len(file)/2)
+	for i := range units {
+		units[i] = order.Uint16(file[2*i:])
+	}
+	return []byte(string(utf16.Decode(units))), err
 }
 
 // mayBeSecret matches an access token, PEM, a URL's password or query, and long encoded text.
