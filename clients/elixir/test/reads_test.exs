@@ -27,7 +27,7 @@ defmodule ReadsTest do
     do: Quorate.members({client(:cp, endpoints: urls, timeout: timeout), "g"})
 
   defp put_large(name, meta) do
-    config = %{mode: :cp, credential: nil, cluster_id: nil}
+    config = %{mode: :cp, credential: nil, cluster_id: nil, pool: nil}
     server = Quorate.Servers.endpoint(Cluster.url(1), "http")
     path = "/names/" <> Quorate.Entry.encode(name)
     body = Quorate.JSON.encode(%{owner: "a", meta: meta})

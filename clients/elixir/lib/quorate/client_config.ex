@@ -14,7 +14,7 @@ defmodule Quorate.ClientConfig do
 
   - `credential`, `ssl`: functions that return the current access token and TLS options.
   - `servers`: the endpoints, and what the client has learned about them.
-  - `limiter`, `feeds`: the client's `Quorate.Limiter` and `Quorate.Feeds`.
+  - `limiter`, `feeds`, `pool`: its `Quorate.Limiter`, `Quorate.Feeds` and `Quorate.HTTP.Pool`.
   """
   @type t :: %__MODULE__{
           name: module,
@@ -27,10 +27,11 @@ defmodule Quorate.ClientConfig do
           ssl: (() -> keyword),
           servers: Servers.t(),
           limiter: pid,
-          feeds: pid
+          feeds: pid,
+          pool: pid
         }
   @enforce_keys ~w(name mode ttl timeout queue_timeout cluster_id credential ssl)a ++
-                  ~w(servers limiter feeds)a
+                  ~w(servers limiter feeds pool)a
   defstruct @enforce_keys
 
   @options [
@@ -50,8 +51,8 @@ defmodule Quorate.ClientConfig do
   @one_day 86_400_000
 
   @doc "Validates a client's options, and publishes the resulting config. Raises if they are wrong."
-  @spec publish(keyword, limiter: pid, feeds: pid) :: t
-  def publish(options, limiter: limiter, feeds: feeds) do
+  @spec publish(keyword, limiter: pid, feeds: pid, pool: pid) :: t
+  def publish(options, limiter: limiter, feeds: feeds, pool: pool) do
     options = options |> validate!() |> hide_secrets() |> Map.new() |> Variables.fill()
     options = Map.update!(options, :credential_file, &(&1 && &1.()))
     check_paths!([credential_file: options.credential_file] ++ options.ssl.())
@@ -76,7 +77,8 @@ defmodule Quorate.ClientConfig do
       cluster_id: cluster_id!(options.cluster_id),
       servers: Servers.new(endpoints),
       limiter: limiter,
-      feeds: feeds
+      feeds: feeds,
+      pool: pool
     }
 
     Servers.refresh(config, 0)

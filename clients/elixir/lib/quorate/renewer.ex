@@ -17,6 +17,7 @@ defmodule Quorate.Renewer do
 
   alias Quorate.{ClientConfig, Clock, Entry, Feeds, Fence, Guard, Limiter, Log, Outcome}
   alias Quorate.{ProcessTree, Release, Renewal, Slots}
+  alias Quorate.HTTP.Pool
   alias Quorate.Renewer.{Bindings, Releases, Repairs}
 
   @typedoc """
@@ -128,7 +129,8 @@ defmodule Quorate.Renewer do
 
     {:ok, limiter} = Limiter.start_link()
     {:ok, feeds} = Feeds.start_link()
-    config = ClientConfig.publish(options, limiter: limiter, feeds: feeds)
+    {:ok, pool} = Pool.start_link()
+    config = ClientConfig.publish(options, limiter: limiter, feeds: feeds, pool: pool)
 
     send(self(), :renew)
     {:ok, %__MODULE__{config: config}}
@@ -258,7 +260,7 @@ defmodule Quorate.Renewer do
       pid == state.releases.task ->
         {:noreply, %{state | releases: Releases.finish(state.releases, config)}}
 
-      pid in [config.limiter, config.feeds] ->
+      pid in [config.limiter, config.feeds, config.pool] ->
         {:stop, reason, state}
 
       # A renewal has ended.

@@ -44,7 +44,7 @@ defmodule Cluster do
       server = Quorate.Servers.endpoint(url, "http")
 
       until(fn ->
-        config = %{mode: :ap, credential: nil, cluster_id: nil}
+        config = %{mode: :ap, credential: nil, cluster_id: nil, pool: nil}
         response = Quorate.HTTP.request(config, server, "GET", "/leases?limit=1", "", 5_000)
         match?({:ok, 200, _, _}, response) and "quorate-sure: true" in elem(response, 2)
       end)
@@ -71,7 +71,7 @@ defmodule Cluster do
   def owner(server, name), do: ask(server, "GET", "/names/#{Quorate.Entry.encode(name)}")["owner"]
 
   defp ask(server, method, path, body \\ "") do
-    config = %{mode: :ap, credential: nil, cluster_id: nil}
+    config = %{mode: :ap, credential: nil, cluster_id: nil, pool: nil}
     server = Quorate.Servers.endpoint(url(server), "http")
     {:ok, _, _, text} = Quorate.HTTP.request(config, server, method, path, body, 10_000)
     {:ok, body} = Quorate.JSON.decode(text)

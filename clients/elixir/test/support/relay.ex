@@ -89,7 +89,9 @@ defmodule Relay do
 
   defp connect(relay, request) do
     {:ok, server} = :gen_tcp.connect({127, 0, 0, 1}, relay.port, [:binary, active: false])
-    :ok = :gen_tcp.send(server, request)
+    # With one request on each connection, the relay need not find the end of a response.
+    closing = String.replace(request, "\r\n", "\r\nconnection: close\r\n", global: false)
+    :ok = :gen_tcp.send(server, closing)
     server
   end
 

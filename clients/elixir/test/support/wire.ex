@@ -4,7 +4,8 @@ defmodule Wire do
   @doc """
   Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`; `:lose_response_to`
   is a method whose requests reach the server, but whose responses are lost; `:before_request` is
-  called with each request's text, and delays the request until it returns.
+  called with each request's text, and delays the request until it returns; `:on_connect` is called
+  for each connection.
   """
   def start_link(port, options \\ []) do
     ip = Keyword.get(options, :ip, {127, 0, 0, 1})
@@ -42,28 +43,37 @@ defmodule Wire do
   end
 
   defp relay(client, server, cut, options) do
-    with {:ok, request} <- :gen_tcp.recv(client, 0) do
-      if options[:report_to], do: send(options[:report_to], {:request, request})
-      if options[:before_request], do: options[:before_request].(request)
-      if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(server, request)
-
-      if String.starts_with?(request, List.wrap(options[:lose_response_to])) do
-        :gen_tcp.recv(server, 0)
-        :gen_tcp.close(client)
-      else
-        spawn_link(fn -> pump(server, client, cut) end)
-        pump(client, server, cut)
-      end
-    end
-
+    if options[:on_connect], do: options[:on_connect].()
+    responses = spawn_link(fn -> pump(server, client, cut) end)
+    forward_requests(client, server, responses, cut, options)
     :gen_tcp.close(server)
+  end
+
+  defp forward_requests(client, server, responses, cut, options) do
+    with {:ok, bytes} <- :gen_tcp.recv(client, 0) do
+      if String.starts_with?(bytes, ["GET /", "PUT /", "POST /", "DELETE /"]) do
+        if options[:report_to], do: send(options[:report_to], {:request, bytes})
+        if options[:before_request], do: options[:before_request].(bytes)
+      end
+
+      if String.starts_with?(bytes, List.wrap(options[:lose_response_to])),
+        do: send(responses, :lose)
+
+      if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(server, bytes)
+      forward_requests(client, server, responses, cut, options)
+    end
   end
 
   defp pump(from, to, cut) do
     case :gen_tcp.recv(from, 0) do
       {:ok, data} ->
-        if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(to, data)
-        pump(from, to, cut)
+        receive do
+          :lose -> :gen_tcp.close(to)
+        after
+          0 ->
+            if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(to, data)
+            pump(from, to, cut)
+        end
 
       {:error, _} ->
         :gen_tcp.close(to)

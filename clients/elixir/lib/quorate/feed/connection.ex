@@ -13,6 +13,7 @@ defmodule Quorate.Feed.Connection do
   - `server`: the server of the current or last stream.
   - `confirmed_for`: the server that the client preferred when `server` was last found to work.
   - `stream`: the socket, or `nil` between two streams.
+  - `headers`, `body`: the header lines of the stream's response, and the decoder of its body.
   - `buffer`: the received bytes after the last complete event. It is empty without a stream.
   - `deadline`: the time at which the stream counts as dead, unless more bytes arrive.
   """
@@ -20,10 +21,12 @@ defmodule Quorate.Feed.Connection do
           server: Servers.server() | nil,
           confirmed_for: Servers.server() | nil,
           stream: HTTP.stream() | nil,
+          headers: [String.t()],
+          body: HTTP.Body.t() | nil,
           buffer: binary,
           deadline: Clock.monotonic() | nil
         }
-  defstruct server: nil, confirmed_for: nil, stream: nil, buffer: "", deadline: nil
+  defstruct [:server, :confirmed_for, :stream, :body, :deadline, headers: [], buffer: ""]
 
   # The server sends an event or a heartbeat every 5 s.
   @silence_max 12_000
@@ -57,11 +60,19 @@ defmodule Quorate.Feed.Connection do
     headers = ["quorate-rows: true", "quorate-heartbeats: true"]
 
     case HTTP.open_stream(config, server, path, config.timeout, headers) do
-      {:stream, stream} ->
-        deadline = Clock.monotonic() + config.timeout
+      {:stream, {_module, socket} = stream, head} ->
+        # The socket is still passive, so no later bytes can overtake these.
+        if head.rest != "", do: send(self(), {:tcp, socket, head.rest})
 
         {:ok,
-         %__MODULE__{server: server, confirmed_for: server, stream: stream, deadline: deadline}}
+         %__MODULE__{
+           server: server,
+           confirmed_for: server,
+           stream: stream,
+           headers: head.headers,
+           body: head.body,
+           deadline: Clock.monotonic() + config.timeout
+         }}
 
       response ->
         {:error, response}
@@ -103,8 +114,16 @@ defmodule Quorate.Feed.Connection do
   """
   def handle_message(%{stream: {_module, socket}} = connection, {transport, socket, chunk})
       when transport in [:tcp, :ssl] do
-    {events, buffer} = split(connection.buffer, chunk)
-    {:events, events, reset_deadline(%{connection | buffer: buffer})}
+    case HTTP.Body.decode(connection.body, chunk) do
+      {:ok, text, body} ->
+        # The server keeps the connection open after a stream's last events, so close it here.
+        if body == :done, do: send(self(), {:tcp_closed, socket})
+        {events, buffer} = split(connection.buffer, text)
+        {:events, events, reset_deadline(%{connection | body: body, buffer: buffer})}
+
+      :error ->
+        :closed
+    end
   end
 
   def handle_message(%{stream: {_module, socket}}, message) when elem(message, 1) == socket,
@@ -122,7 +141,7 @@ defmodule Quorate.Feed.Connection do
     end
   end
 
-  # Other lines, such as HTTP headers and comments, match neither pattern and are skipped.
+  # Other lines, such as comments, match neither pattern and are skipped.
   defp parse_block(block) do
     lines = String.split(block, "\n")
     data = for "data: " <> text <- lines, do: text
