@@ -2,6 +2,8 @@ package quorate
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/binary"
@@ -10,6 +12,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -24,30 +27,33 @@ import (
 // that was not given is nil or empty.
 type access struct {
 	clusterID string
-	token     *reloadable[string]
+	token     func(context.Context) (string, error)
 	roots     *reloadable[*x509.CertPool]
 	identity  *reloadable[tls.Certificate]
+	// customTLS excludes roots and identity.
+	customTLS     *tls.Config
+	wrapTransport func(http.RoundTripper) http.RoundTripper
 }
 
 func loadAccess(config Config, log *slog.Logger) (*access, error) {
-	a := &access{clusterID: config.ClusterID}
+	a := &access{
+		clusterID:     config.ClusterID,
+		customTLS:     config.TLSConfig,
+		wrapTransport: config.WrapTransport,
+	}
 	if !isVisibleASCII(a.clusterID) {
 		return nil, errors.New("ClusterID (QUORATE_CLUSTER_ID) is invalid: " +
 			"copy the id that `quorate cluster` shows")
 	}
 
 	var err error
-	if config.CredentialFile != "" {
-		if a.token, err = load(log, parseAccessToken, config.CredentialFile); err != nil {
-			return nil, fmt.Errorf("CredentialFile (QUORATE_CREDENTIAL_FILE): %w", err)
-		}
-	} else if config.Credential != "" {
-		a.token = &reloadable[string]{}
-		if a.token.value, err = parseAccessToken([][]byte{[]byte(config.Credential)}); err != nil {
-			return nil, fmt.Errorf("Credential (QUORATE_CREDENTIAL): %w", err)
-		}
+	if a.token, err = tokenSource(config, log); err != nil {
+		return nil, err
 	}
 
+	if config.TLSConfig != nil && config.TLSRoots+config.TLSCert+config.TLSKey != "" {
+		return nil, errors.New("TLSConfig replaces TLSRoots, TLSCert and TLSKey: remove those")
+	}
 	if config.TLSRoots != "" {
 		if a.roots, err = load(log, parseRoots, config.TLSRoots); err != nil {
 			return nil, fmt.Errorf("TLSRoots (QUORATE_TLS_ROOTS): %w", err)
@@ -66,8 +72,52 @@ func loadAccess(config Config, log *slog.Logger) (*access, error) {
 	return a, nil
 }
 
+// tokenSource returns the function that gives each request its access token, or nil.
+func tokenSource(config Config, log *slog.Logger) (func(context.Context) (string, error), error) {
+	switch {
+	case config.CredentialSource != nil && config.Credential+config.CredentialFile != "":
+		return nil, errors.New("CredentialSource replaces Credential and CredentialFile: remove those")
+
+	case config.CredentialSource != nil:
+		return func(ctx context.Context) (string, error) {
+			token, err := config.CredentialSource(ctx)
+			if err == nil {
+				token, err = parseAccessToken([][]byte{[]byte(token)})
+			}
+			if err != nil {
+				// The error is not wrapped, or an io.EOF in it would be blamed on the server.
+				return "", fmt.Errorf("the CredentialSource has failed: %v", err)
+			}
+			return token, nil
+		}, nil
+
+	case config.CredentialFile != "":
+		file, err := load(log, parseAccessToken, config.CredentialFile)
+		if err != nil {
+			return nil, fmt.Errorf("CredentialFile (QUORATE_CREDENTIAL_FILE): %w", err)
+		}
+		return func(context.Context) (string, error) { return file.current(), nil }, nil
+
+	case config.Credential != "":
+		token, err := parseAccessToken([][]byte{[]byte(config.Credential)})
+		if err != nil {
+			return nil, fmt.Errorf("Credential (QUORATE_CREDENTIAL): %w", err)
+		}
+		return func(context.Context) (string, error) { return token, nil }, nil
+	}
+	return nil, nil
+}
+
 // tlsConfig returns the settings for one new connection, with the current content of the files.
 func (a *access) tlsConfig(host string) *tls.Config {
+	if a.customTLS != nil {
+		config := a.customTLS.Clone()
+		config.ServerName = cmp.Or(config.ServerName, host)
+		// Another transport may have added HTTP/2, which this client does not speak.
+		config.NextProtos = nil
+		return config
+	}
+
 	config := &tls.Config{ServerName: host}
 	if a.roots != nil {
 		config.RootCAs = a.roots.current()

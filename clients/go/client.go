@@ -3,8 +3,10 @@ package quorate
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -39,6 +41,11 @@ type Config struct {
 	// CredentialFile is a file with an access token, which is read for each request. It takes
 	// precedence over Credential (QUORATE_CREDENTIAL_FILE).
 	CredentialFile string
+	// CredentialSource returns the access token for each request, in place of the last two settings.
+	// It is called concurrently, so it should cache the token, and return when its context ends. An
+	// error counts as an outage.
+	CredentialSource func(ctx context.Context) (string, error)
+
 	// TLSRoots is a PEM file with the CAs to trust instead of the system's (QUORATE_TLS_ROOTS).
 	// Like the next two files, it is read for each new connection.
 	TLSRoots string
@@ -46,6 +53,15 @@ type Config struct {
 	TLSCert string
 	// TLSKey is a PEM file with the private key of that certificate (QUORATE_TLS_KEY).
 	TLSKey string
+	// TLSConfig takes the place of those three files. It must not be modified later, so rotate
+	// certificates through its callbacks.
+	TLSConfig *tls.Config
+
+	// WrapTransport is called once for each server, and may add tracing or headers to its requests.
+	// The result has to pass each request on with its context or a child of it, and cannot retry it,
+	// because only the client knows which writes are safe to repeat. A request that several calls
+	// share has none of their contexts' values.
+	WrapTransport func(http.RoundTripper) http.RoundTripper
 
 	// Timeout limits a call with all its retries, unless its context ends earlier. The default is
 	// 2 s. Calls that are meant to wait, such as a campaign, end only with their context.
@@ -115,14 +131,16 @@ func (config *Config) addEnvironment() {
 		*setting = cmp.Or(*setting, strings.TrimSpace(os.Getenv(variable)))
 	}
 	fill(&config.ClusterID, "QUORATE_CLUSTER_ID")
-	fill(&config.TLSRoots, "QUORATE_TLS_ROOTS")
+	if config.TLSConfig == nil {
+		fill(&config.TLSRoots, "QUORATE_TLS_ROOTS")
+	}
 
 	// Neither an access token nor a certificate is put together from two sources.
-	if config.Credential == "" && config.CredentialFile == "" {
+	if config.Credential == "" && config.CredentialFile == "" && config.CredentialSource == nil {
 		fill(&config.Credential, "QUORATE_CREDENTIAL")
 		fill(&config.CredentialFile, "QUORATE_CREDENTIAL_FILE")
 	}
-	if config.TLSCert == "" && config.TLSKey == "" {
+	if config.TLSCert == "" && config.TLSKey == "" && config.TLSConfig == nil {
 		fill(&config.TLSCert, "QUORATE_TLS_CERT")
 		fill(&config.TLSKey, "QUORATE_TLS_KEY")
 	}

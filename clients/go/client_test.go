@@ -1,9 +1,11 @@
 package quorate
 
 import (
+	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
@@ -13,6 +15,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -31,10 +34,13 @@ func TestVariablesApplyOnlyWithoutEndpointsAndNeverChooseTheMode(t *testing.T) {
 	equal(t, fmt.Sprint(len(ring), ring[0].url, ring[1].url), "2http://a:1http://b:2")
 	equal(t, c.mode, CP)
 	equal(t, ring[0].access.clusterID, "id")
-	equal(t, ring[0].access.token.current(), "from-variable")
+	equal(t, must(ring[0].access.token(background)), "from-variable")
 
-	equal(t, must(New(Config{Credential: "own"})).servers.ring()[0].access.token.current(), "own")
-	equal(t, *must(New(Config{Endpoints: []string{"a:1"}})).servers.ring()[0].access, access{})
+	accessOf := func(config Config) *access { return must(New(config)).servers.ring()[0].access }
+	equal(t, must(accessOf(Config{Credential: "own"}).token(background)), "own")
+	source := func(context.Context) (string, error) { return "fetched", nil }
+	equal(t, must(accessOf(Config{CredentialSource: source}).token(background)), "fetched")
+	equal(t, reflect.ValueOf(*accessOf(Config{Endpoints: []string{"a:1"}})).IsZero(), true)
 }
 
 func TestAnAccessTokenIsSentInClearTextOnlyOnRequest(t *testing.T) {
@@ -69,6 +75,7 @@ func TestInvalidSettingsAreExplainedWithoutTheirSecrets(t *testing.T) {
 		"this is not an access token":    {Credential: secret + "\nsecond line"},
 		"the file has no certificate":    {TLSRoots: "go.mod"},
 		"set both, or neither":           {TLSCert: "go.mod"},
+		"TLSConfig replaces":             {TLSConfig: &tls.Config{}, TLSRoots: "go.mod"},
 	} {
 		config.Endpoints = append(config.Endpoints, "a:1")
 		_, err := New(config)

@@ -1,12 +1,17 @@
 package quorate
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
+	"net/http"
 	"os"
 	"os/exec"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 )
 
 func TestTheFilesThatAllClientsShareAreAcceptedOrRejected(t *testing.T) {
@@ -44,10 +49,74 @@ func TestTheFilesThatAllClientsShareAreAcceptedOrRejected(t *testing.T) {
 					succeeds(t, errorOf(leaf(server).Verify(x509.VerifyOptions{Roots: settings.RootCAs})))
 				}
 			case "token":
-				equal(t, a.token.current(), read("token.txt"))
+				equal(t, must(a.token(background)), read("token.txt"))
 			default:
 				equal(t, settings.Certificates[0].Leaf.Equal(leaf("client")), true)
 			}
 		})
 	}
+}
+
+type roundTripFunc func(*http.Request) (*http.Response, error)
+
+func (f roundTripFunc) RoundTrip(r *http.Request) (*http.Response, error) {
+	return f(r)
+}
+
+func TestAPlatformSuppliesTLSAccessTokensAndAWrapper(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, 1)
+	files := must(loadAccess(s.config, nil))
+	config := Config{TLSConfig: files.tlsConfig("")}
+	config.TLSConfig.NextProtos = []string{"h2"}
+
+	var isVaultDown atomic.Bool
+	config.CredentialSource = func(ctx context.Context) (string, error) {
+		if isVaultDown.Load() {
+			return "", errors.New("the vault is sealed")
+		}
+		return files.token(ctx)
+	}
+
+	type spanKey struct{}
+	var traced atomic.Int64
+	config.WrapTransport = func(next http.RoundTripper) http.RoundTripper {
+		return roundTripFunc(func(r *http.Request) (*http.Response, error) {
+			if r.Context().Value(spanKey{}) != nil {
+				traced.Add(1)
+			}
+			return next.RoundTrip(r.Clone(r.Context()))
+		})
+	}
+
+	c := connect(t, config, s.urls...)
+	must(c.Campaign(context.WithValue(background, spanKey{}, 1), "job", "a"))
+	equal(t, traced.Load() >= 2, true)
+
+	isVaultDown.Store(true)
+	ctx, cancel := context.WithTimeout(background, 200*time.Millisecond)
+	defer cancel()
+	_, err := c.Register(ctx, "name", "a")
+	failsWith(t, err, ErrNotApplied, ErrUnavailable)
+	contains(t, err, "the vault is sealed")
+
+	isVaultDown.Store(false)
+	must(c.Register(background, "name", "a"))
+}
+
+func TestAWrapperThatRetriesCannotHideAnAppliedWrite(t *testing.T) {
+	direct, name := begin(t)
+	retry := func(next http.RoundTripper) http.RoundTripper {
+		return roundTripFunc(func(r *http.Request) (*http.Response, error) {
+			must(next.RoundTrip(r)).Body.Close()
+			r.Body = must(r.GetBody())
+			return next.RoundTrip(r)
+		})
+	}
+	c := connect(t, Config{WrapTransport: retry}, shared.urls[0])
+
+	_, err := c.Register(background, name, "a", IfAbsent())
+	failsWith(t, err, ErrUnknownOutcome)
+	contains(t, err, "pass each request on once")
+	must(direct.Whereis(background, name))
 }

@@ -96,7 +96,11 @@ func (s *server) send(
 
 	maps.Copy(message.Header, r.header)
 	if s.access.token != nil {
-		message.Header.Set("Authorization", "Bearer "+s.access.token.current())
+		token, err := s.access.token(ctx)
+		if err != nil {
+			return nil, err
+		}
+		message.Header.Set("Authorization", "Bearer "+token)
 	}
 	if s.access.clusterID != "" {
 		message.Header.Set("Quorate-Cluster-Id", s.access.clusterID)
@@ -107,7 +111,7 @@ func (s *server) send(
 	if r.wait > 0 {
 		message.Header.Set("Quorate-Wait", strconv.FormatInt(wait.Milliseconds(), 10))
 	}
-	return s.transport.RoundTrip(message)
+	return s.roundTrip(message)
 }
 
 func (k key) path() string {

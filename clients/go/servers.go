@@ -72,6 +72,8 @@ type server struct {
 	*endpoint
 	address   string
 	transport *http.Transport
+	// roundTrip sends a request through the application's wrapper of the transport, if it has one.
+	roundTrip func(*http.Request) (*http.Response, error)
 	// respondedAt is the time of the last response, and nil after a failure.
 	respondedAt atomic.Pointer[time.Time]
 	batcher     batcher
@@ -127,7 +129,7 @@ func parseEndpoint(text string, access *access) (*endpoint, error) {
 	}
 
 	e := &endpoint{host: parsed.Hostname(), access: access}
-	hasTLSSettings := access.roots != nil || access.identity != nil
+	hasTLSSettings := access.roots != nil || access.identity != nil || access.customTLS != nil
 	switch {
 	case !hasScheme:
 		e.usesTLS = hasTLSSettings || (access.token != nil && !isLoopback(e.host))

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"sync/atomic"
 	"time"
 )
 
@@ -32,7 +33,32 @@ func newServer(e *endpoint, address string) *server {
 		MaxIdleConnsPerHost: idleConnectionsMax,
 		DisableCompression:  true,
 	}
+	s.roundTrip = s.transport.RoundTrip
+	if wrap := e.access.wrapTransport; wrap != nil {
+		wrapped := wrap(sendOnce{s.transport})
+		s.roundTrip = func(message *http.Request) (*http.Response, error) {
+			ctx := context.WithValue(message.Context(), isSentKey{}, new(atomic.Bool))
+			return wrapped.RoundTrip(message.WithContext(ctx))
+		}
+	}
 	return s
+}
+
+// sendOnce is the transport below an application's wrapper. If the wrapper repeated a write, or
+// dropped the context that traces it, the client could report an applied write as not applied.
+type sendOnce struct {
+	transport *http.Transport
+}
+
+type isSentKey struct{}
+
+func (once sendOnce) RoundTrip(message *http.Request) (*http.Response, error) {
+	isSent, ok := message.Context().Value(isSentKey{}).(*atomic.Bool)
+	if !ok || isSent.Swap(true) {
+		return nil, errors.New("WrapTransport has repeated a request, or replaced its context: " +
+			"pass each request on once, with its own context")
+	}
+	return once.transport.RoundTrip(message)
 }
 
 func (s *server) dial(ctx context.Context, network, _ string) (net.Conn, error) {
@@ -48,7 +74,7 @@ func (s *server) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 	secured := tls.Client(tcp, s.access.tlsConfig(s.host))
 	if err := secured.HandshakeContext(ctx); err != nil {
 		tcp.Close()
-		return nil, fmt.Errorf("%w: check TLSRoots (QUORATE_TLS_ROOTS), "+
+		return nil, fmt.Errorf("%w: check TLSRoots (QUORATE_TLS_ROOTS) or TLSConfig, "+
 			"and that the server has TLS and a certificate for %s", err, s.host)
 	}
 	return secured, nil
