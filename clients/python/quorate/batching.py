@@ -34,9 +34,10 @@ from .transport.response import REJECTIONS_OF_ONE
 T = TypeVar("T")
 #: Maximum number of names that a server looks up in one request.
 NAMES_MAX = 1000
-#: Maximum number of calls in a batch, and of their bytes. A server treats more as bulk work.
+#: Maximum number of calls in a batch, and of their bytes. A server treats more as bulk work, and
+#: adds the path and an overhead to the bytes before it compares them with 2 KiB (protocol M7).
 CALLS_MAX = 32
-BYTES_MAX = 2000
+BYTES_MAX = 1920
 #: The number of requests in flight at which further calls wait for a batch.
 REQUESTS_MAX = 2
 #: The longest wait for a batch, in seconds, so that a slow request holds up no other call.

@@ -110,12 +110,14 @@ class BatchingTest(ClusterTest):
 
     def test_a_batch_is_small_and_writes_each_entry_once(self):
         names = [f"{self.name}/{number // 2}" for number in range(20)]
-        names += [f"{self.name}/more/{number}" for number in range(100)]
+        names += [f"{self.name}/more/{number:06}" for number in range(100)]
         gather([self.own.register_async(name, "a") for name in names])
         for body in bodies(self.relay, "batch"):
             written = [command["register"]["name"] for command in body["commands"]]
             self.assertEqual(len(written), len(set(written)))
-            self.assertLessEqual(len(json.dumps(body, separators=(",", ":"))), 2048)
+            # A server also counts the target of the request, and 64 bytes for the log entry.
+            counted = len("/v1/cp/batch?timeout_ms=10000") + 64
+            self.assertLessEqual(len(json.dumps(body, separators=(",", ":"))) + counted, 2048)
         self.assertNotIn(None, self.own.whereis_each(names))
 
     def test_in_ap_only_lookups_share_requests(self):
