@@ -195,6 +195,36 @@ class AsyncioTest(ClusterTest):
 
         asyncio.run(main())
 
+    def test_a_loss_cancels_the_work_although_the_task_that_entered_the_block_has_ended(self):
+        client = self.client()
+
+        async def work(stack):
+            elections = [client.election(f"{self.name}/{at}", "a", ttl=TTL) for at in range(2)]
+            leader, _ = await asyncio.gather(*map(stack.enter_async_context, elections))
+            client.unregister(leader.entry.name, leader.token)
+            await asyncio.sleep(2 * TTL)
+            self.fail("the work has continued")
+
+        async def with_stack():
+            bystander = asyncio.ensure_future(asyncio.sleep(LONG))
+            with self.assertRaises(quorate.LeaseLost):
+                async with contextlib.AsyncExitStack() as stack:
+                    await work(stack)
+            self.assertFalse(bystander.done())
+
+        async def by_hand():
+            election = client.election(self.name, "a", ttl=TTL)
+            leader = await asyncio.ensure_future(election.__aenter__())
+            client.unregister(self.name, leader.token)
+            with self.assertRaises(asyncio.CancelledError) as raised:
+                await asyncio.sleep(2 * TTL)
+            with self.assertRaises(quorate.LeaseLost):
+                await election.__aexit__(type(raised.exception), raised.exception, None)
+
+        asyncio.run(with_stack())
+        asyncio.run(by_hand())
+        self.assert_nothing_stays()
+
     def test_an_external_cancellation_is_not_mistaken_for_a_loss(self):
         async def main():
             client = self.client()

@@ -7,6 +7,7 @@ It does not use the loop's executor, because `asyncio.run` waits for the executo
 - `driver`: runs plain calls in the event loop.
 - `stop`: asks a thread to give up, because its task no longer waits.
 - `abandoned`: finds the application's threads that a cancellation has left running.
+- `body`: finds and cancels the tasks that run inside a block.
 - `block`: holds a resource for an `async with` block, and releases it however the task ends.
 """
 

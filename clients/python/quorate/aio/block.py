@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import sys
 import threading
-from typing import Any, Callable, Generic, TypeVar, cast
+from typing import Any, Callable, Generic, TypeVar
 
 from ..runtime import background
 from ..runtime.scheduling import PerProcess, Pool, call_later, spawn
 from .abandoned import AbandonedThreads
+from .body import Body
 from .bridge import Signal, ThreadResult, call_soon
 from .stop import Releasable, Stop
 
@@ -41,7 +41,7 @@ class Block(Generic[Held]):
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self._task = cast("asyncio.Task[object]", asyncio.current_task())
+        self.body = Body()
         #: Set once the task has left the block.
         self.stop = Stop(self.loop)
         self._acquired: ThreadResult[Held] = ThreadResult()
@@ -54,12 +54,6 @@ class Block(Generic[Held]):
         self._held: Held | None = None
         self._allow_exit: Callable[[], None]
         self._threads = AbandonedThreads()
-
-        #: The number of cancellations by this block, and by other code before the block began.
-        self._cancels = 0
-        self._earlier_cancels = 0
-        if sys.version_info >= (3, 11):
-            self._earlier_cancels = self._task.cancelling()
 
         _blocks.get().add(self)
 
@@ -91,7 +85,7 @@ class Block(Generic[Held]):
     async def exit(self, error: BaseException | None) -> bool:
         """Releases the resource. Returns true if `error` is this block's own cancellation."""
         self.release()
-        is_own = self.uncancel(error)
+        is_own = self.body.uncancel(error)
 
         # A coroutine that is being destroyed must not wait.
         if isinstance(error, GeneratorExit):
@@ -103,26 +97,16 @@ class Block(Generic[Held]):
         return is_own
 
     def cancel_body(self, delay: float = 0.0) -> None:
-        """Cancels the task unless it has left the block by then. Any thread may call this."""
+        """Cancels the body unless it has left the block by then. Any thread may call this."""
         if delay:
             call_soon(self.loop, lambda: self.loop.call_later(delay, self._cancel))
         else:
             call_soon(self.loop, self._cancel)
 
     def _cancel(self) -> None:
-        if not self.stop.wait() and self._task.cancel():
-            self._cancels += 1
+        if not self.stop.wait() and self.body.cancel():
             # Code may swallow a cancellation, as `asyncio.wait_for` does before Python 3.12.
             self.loop.call_later(CANCEL_PERIOD, self._cancel)
-
-    def uncancel(self, error: BaseException | None) -> bool:
-        """Withdraws this block's cancellations. Returns true if only they have caused `error`."""
-        is_own = isinstance(error, asyncio.CancelledError) and self._cancels > 0
-        if sys.version_info >= (3, 11):
-            for _ in range(self._cancels):
-                self._task.uncancel()
-            is_own = is_own and self._task.cancelling() <= self._earlier_cancels
-        return is_own
 
     def release(self) -> None:
         """Starts the release without waiting. Any thread may call this, and more than once."""
@@ -155,7 +139,7 @@ class Block(Generic[Held]):
 
     async def wait_closed(self, timeout: float) -> None:
         """Waits for the release, unless the caller is the body of this block."""
-        if self._task is not asyncio.current_task():
+        if not self.body.is_current():
             await self._closed.wait_async(timeout)
 
     def _close(self) -> None:

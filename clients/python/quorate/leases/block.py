@@ -134,7 +134,7 @@ class LeaseBlock(Generic[AnyLease]):
             # the threads of a `gather`, so the others get the grace period.
             self._lease._state.interrupt(lost or losses.closed())
             self._block.release_after(threads, GRACE)
-            is_own_cancellation = self._block.uncancel(error)
+            is_own_cancellation = self._block.body.uncancel(error)
         else:
             is_own_cancellation = await self._block.exit(error)
 
