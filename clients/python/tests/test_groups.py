@@ -9,18 +9,21 @@ from .servers import SOON, ClusterTest
 
 
 class GroupsTest(ClusterTest):
-    def test_in_ap_a_member_starts_while_the_registry_is_down_and_joins_later(self):
+    def test_a_member_starts_while_the_registry_is_down_and_joins_later(self):
+        for mode in ["cp", "ap"]:
+            with self.subTest(mode):
+                self.join_in_an_outage(mode)
+
+    def join_in_an_outage(self, mode):
         proxy = self.proxies()[0]
         proxy.accepts = False
-        client = quorate.Client(proxy.url, mode="ap", timeout=0.05)
+        client = quorate.Client(proxy.url, mode=mode, timeout=0.05)
         room = client.group(self.name)
         room.join("gone").close()
         member = self.closing(room.join("a"))
         invalid = self.closing(room.join("x" * 1000))
         member.set_meta({"x": 1})
         self.assertFalse(member.wait_joined(0))
-        with self.assertRaises(quorate.Error):
-            quorate.Client(proxy.url, timeout=0.05).group(self.name).join("cp")
 
         client.timeout, proxy.accepts = SOON, True
         self.assertTrue(member.wait_joined(SOON))

@@ -4,7 +4,7 @@ Each membership has a lease of its own, which is replaced if it expires. Once th
 succeeded, that lease keeps the member in the group. So this module deals with the time before:
 
 - In an event loop, the first join has to wait for `async with`, which runs it in a thread.
-- In `ap`, a first join that finds no server is retried in the background (protocol H2).
+- A first join that finds no server is retried in the background (protocol H2).
 - The application may change the metadata or close the membership while that join is in flight.
 """
 
@@ -53,7 +53,7 @@ class Group:
         """Joins the group until the membership is closed. If this process crashes or is
         disconnected, the membership expires after `ttl` seconds.
 
-        If the registry is unavailable in `ap`, the member joins later, in the background.
+        If the registry is unavailable, the member joins later, in the background.
 
         This method does not block a running event loop. In that case, the member joins only when
         the `async with` or `with` block is entered.
@@ -95,9 +95,16 @@ class Membership:
     """
 
     def __init__(
-        self, client: Session, group: str, member: str, meta: Meta | None, ttl: float
+        self,
+        client: Session,
+        group: str,
+        member: str,
+        meta: Meta | None,
+        ttl: float,
+        may_join_later: bool = True,
     ) -> None:
-        """Joins the group, unless an event loop is running in this thread."""
+        """Joins the group, unless an event loop is running in this thread. Without
+        `may_join_later`, an outage is an error."""
         # During an outage the join happens in the background, where nobody would see the error.
         check_not_empty("a group", group)
         check_not_empty("a member", member)
@@ -107,6 +114,7 @@ class Membership:
         self._client = client
         self._meta = copy_meta(meta)
         self._ttl = ttl
+        self._may_join_later = may_join_later
 
         self._is_started = False
         self._is_closed = False
@@ -239,7 +247,7 @@ class Membership:
         try:
             self._join_unless_outage(queued_at)
         except Error as error:
-            if self._client.mode != "ap" or not self._client.is_transient(error):
+            if not self._may_join_later or not self._client.is_transient(error):
                 raise
             self._report(error)
             self._queue_retry()

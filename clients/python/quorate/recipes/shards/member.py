@@ -14,7 +14,7 @@ import time
 
 from ...entries import Entry, Meta
 from ...runtime.scheduling import spawn
-from ..group import Group, Membership
+from ..group import Membership
 from .worker import RETRY_PAUSE, Worker
 
 #: A number below all fencing tokens.
@@ -77,8 +77,14 @@ class Member:
                 self._membership.set_meta(meta)
             else:
                 self.leave()
-                group = Group(self._worker.client, settings.group())
-                self._membership = group.join(self.id, meta=meta, ttl=settings.ttl)
+                self._membership = Membership(
+                    self._worker.client,
+                    settings.group(),
+                    self.id,
+                    meta,
+                    settings.ttl,
+                    may_join_later=False,
+                )
                 self.joined_at = min(self.joined_at, time.monotonic())
         except Exception as error:
             self._worker.report(error)
