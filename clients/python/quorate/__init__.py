@@ -24,6 +24,7 @@ from .aio import Stop
 from .client import Client
 from .entries import Change, Entry, Event, Guard, History, Meta, MetaOmitted, PastGrant, Token
 from .errors import (
+    Denied,
     Error,
     GuardFailed,
     HandlerStuck,
@@ -57,6 +58,7 @@ __all__ = [
     "Command",
     "Config",
     "ConfigWatch",
+    "Denied",
     "Election",
     "Entry",
     "Error",

@@ -55,7 +55,7 @@ class Client(Session):
         mode: str = "cp",
         timeout: float = 2.0,
         cluster_id: str | None = None,
-        credential: str | None = None,
+        credential: str | Callable[[], str] | None = None,
         credential_file: str | None = None,
         tls_roots: str | None = None,
         tls_cert: str | None = None,
@@ -72,6 +72,10 @@ class Client(Session):
 
         `credential` is an access token, and `credential_file` is the path of one. The `tls_`
         arguments are paths of PEM files. Replacing a file is enough to rotate its content.
+
+        `credential` may also be a function that returns the current access token. It is called now
+        and for each request, in any thread or event loop, so it must not block. If a later call
+        fails, the previous token stays in use.
 
         Without `endpoints`, the client takes the settings that it lacks from the variables of the
         commands: `QUORATE_ENDPOINTS`, `QUORATE_CLUSTER_ID`, `QUORATE_CREDENTIAL_FILE` or

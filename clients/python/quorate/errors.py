@@ -76,7 +76,12 @@ class OutcomeUnknown(Error):
 
 
 class NoAnswer(Error):
-    """No server has served the read. `code` says why, such as `no_quorum` or `unauthorized`."""
+    """No server has served the read. `code` says why, such as `no_quorum`."""
+
+
+class Denied(NoAnswer, NotApplied):
+    """The servers have rejected the access token (`unauthorized`), or it lacks the permission for
+    this read or write (`forbidden`)."""
 
 
 class LeaseLost(Error):

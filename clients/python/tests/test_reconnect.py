@@ -49,6 +49,12 @@ class RejectionTest(WaitingTest):
         with self.assertRaisesRegex(quorate.NoAnswer, "unauthorized"):
             client.watch().next(SOON)
 
+    def test_a_rejected_access_token_has_an_error_class_of_its_own(self):
+        for handler in REJECTING[:2]:
+            client = quorate.Client(serve(self, handler), timeout=SOON)
+            self.assertRaises(quorate.Denied, client.whereis, "x")
+            self.assertRaises(quorate.Denied, client.register, "x", "a")
+
     def test_a_rejection_is_not_final_while_an_accepting_server_has_no_leader(self):
         no_leader = fails(503, "no_leader", retryable=True)
         handlers = iter([no_leader] * 6)

@@ -6,15 +6,20 @@ each request, and the files of the certificates for each new connection (protoco
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
+import logging
 import os
 import re
 import ssl
-from typing import Callable, NamedTuple
+import sys
+from collections.abc import Iterator
+from typing import Callable, NamedTuple, Union
 from urllib.parse import urlsplit
 
 from ..encoding import is_visible_ascii
+from ..runtime.background import log
 from .reload import Reloaded, read_text
 
 _CERTIFICATE = re.compile(
@@ -23,13 +28,16 @@ _CERTIFICATE = re.compile(
 _SECRET = re.compile(r"-----BEGIN|quorate_[0-9a-fA-F]{64}|:.*@", re.DOTALL)
 _ENCODED = re.compile(r"[A-Za-z0-9+/=_ \r\n-]{32,}")
 
+#: An access token, or a function that returns the current one.
+Credential = Union[str, Callable[[], str]]
+
 
 class Settings(NamedTuple):
     """The arguments of `Client` for which the commands have variables."""
 
     endpoints: list[str]
     cluster_id: str | None
-    credential: str | None
+    credential: Credential | None
     credential_file: str | None
     tls_roots: str | None
     tls_cert: str | None
@@ -117,7 +125,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def header_source(
-    token: str | None, token_file: str | None, cluster_id: str | None
+    token: Credential | None, token_file: str | None, cluster_id: str | None
 ) -> Callable[[], dict[str, str]]:
     """Returns a function that returns the headers which every request needs."""
     current_token = _token_source(token, token_file)
@@ -135,22 +143,48 @@ def header_source(
     return current_headers
 
 
-def _token_source(token: str | None, path: str | None) -> Callable[[], str | None]:
+def _token_source(token: Credential | None, path: str | None) -> Callable[[], str | None]:
     """Returns a function that returns the current access token, if there is one."""
     if token and path:
         raise ValueError("pass either credential or credential_file, not both")
-    if token:
-        token = _parse_token(token, "credential")
+    if callable(token):
+        return _SuppliedToken(token).current
     if not path:
-        return lambda: token
+        fixed = token and _parse_token(token, "credential")
+        return lambda: fixed
 
     # The process may change its working directory later.
     absolute = os.path.abspath(path)
     return Reloaded([absolute], lambda: _parse_token(read_text(absolute), absolute)).current
 
 
-def _parse_token(text: str, origin: str) -> str:
-    token = text.strip().strip("\ufeff")
+class _SuppliedToken:
+    """The access token from the application's function. As with a file, only the first call passes
+    its error on, because a short outage of a secret store must not cost the leases."""
+
+    def __init__(self, source: Callable[[], str]) -> None:
+        self._source = source
+        self._is_failing = False
+        self._token = self._ask()
+
+    def current(self) -> str:
+        try:
+            self._token = self._ask()
+            self._is_failing = False
+        except Exception as error:
+            if not self._is_failing:
+                # The message of the error may quote a secret.
+                problem = f"its source has failed with {type(error).__name__}"
+                log(logging.WARNING, f"The previous access token stays in use, because {problem}.")
+            self._is_failing = True
+        return self._token
+
+    def _ask(self) -> str:
+        return _parse_token(self._source(), "the result of credential()")
+
+
+def _parse_token(text: object, origin: str) -> str:
+    token = text.strip().strip("\ufeff") if isinstance(text, str) else ""
     if not token or not is_visible_ascii(token):
         raise ValueError(f"{origin} must contain one access token, in visible ASCII")
     return token
@@ -182,10 +216,11 @@ class TlsFiles:
         trusted = self._roots.current()
         previous, self._trusted = self._trusted, trusted
         context = self._context.current()
-        if trusted == previous:
+        if trusted == previous and isinstance(context, ssl.SSLContext):
             return context
 
-        # The CA file has changed. Only a new context stops trusting the previous CA.
+        # Only a new context stops trusting the previous CA. One is also needed after gevent has
+        # replaced the class, because the old class cannot wrap gevent's sockets.
         try:
             if all(map(os.path.isfile, self._identity)):
                 context = self._context.value = self._build()
@@ -195,7 +230,8 @@ class TlsFiles:
 
         # Python loads a key only from a file, so the previous key exists only in its context. A
         # mismatched key must not hold back a new CA, which is therefore added to that context.
-        context.load_verify_locations(cadata=trusted)
+        if trusted != previous:
+            context.load_verify_locations(cadata=trusted)
         return context
 
     def _build(self) -> ssl.SSLContext:
@@ -204,8 +240,30 @@ class TlsFiles:
             # Python 3.13 requires extensions that many private CA certificates do not have.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self._identity:
-            context.load_cert_chain(self._identity[0], self._identity[-1], self._password)
+            with _for_openssl(self._identity[0]) as cert, _for_openssl(self._identity[-1]) as key:
+                context.load_cert_chain(cert, key, self._password)
         return context
+
+
+def _normalize_pem(text: str) -> str:
+    """Returns the text with each marker on a line of its own, and without comments."""
+    # `cat` joins two markers if the first file has no final newline, and keeps byte order marks.
+    text = text.replace("\ufeff", "").replace("----------BEGIN ", "-----\n-----BEGIN ")
+    lines = (line.strip() for line in text.splitlines())
+    return "".join(f"{line}\n" for line in lines if not line.startswith("#"))
+
+
+@contextlib.contextmanager
+def _for_openssl(path: str) -> Iterator[str]:
+    """Yields a path at which OpenSSL finds a PEM file in the only form that it understands. That is
+    a file in memory, which only Linux has, because a key must not be copied to a disk."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("pem"), "wb") as file:
+            file.write(_normalize_pem(read_text(path)).encode())
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        yield path
 
 
 def _load_roots(path: str | None) -> str | None:
@@ -213,10 +271,7 @@ def _load_roots(path: str | None) -> str | None:
     if not path:
         return None
 
-    # `cat` joins two markers if the first file has no final newline, and keeps byte order marks.
-    text = read_text(path).replace("\ufeff", "").replace("----------BEGIN ", "-----\n-----BEGIN ")
-    lines = (line.strip() for line in text.splitlines())
-    text = "\n".join(line for line in lines if not line.startswith("#"))
+    text = _normalize_pem(read_text(path))
 
     # A marker in UTF-16 has zeros if it is read as UTF-8, and in the reverse case U+2D2D.
     found = _CERTIFICATE.findall(text)

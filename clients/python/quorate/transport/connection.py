@@ -53,7 +53,9 @@ class Origin(NamedTuple):
         """Returns the host and port for the header `Host`, without the zone of an IPv6 address."""
         host = self.host.partition("%")[0].encode("idna").decode()
         host = f"[{host}]" if ":" in host else host
-        return host if self.port == 80 else f"{host}:{self.port}"
+        # A proxy's rule for a host does not match the same host with its default port.
+        default_port = 443 if self.url.startswith("https:") else 80
+        return host if self.port == default_port else f"{host}:{self.port}"
 
     @classmethod
     def parse(

@@ -3,6 +3,7 @@
 The class of an error tells the caller whether its write may have been applied:
 
 - `Refused`: the registry has examined the request, and rejected it. This is a definite result.
+- `Denied`: the server has rejected the access token.
 - `NotApplied`: the request was never sent, or the server says that it was not applied.
 - `OutcomeUnknown`: every other failure of a write.
 - `NoAnswer`: every other failure of a read.
@@ -18,7 +19,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
 from ..entries import Entry
-from ..errors import Error, GuardFailed, NoAnswer, NotApplied, OutcomeUnknown, Refused
+from ..errors import Denied, Error, GuardFailed, NoAnswer, NotApplied, OutcomeUnknown, Refused
 from .connection import TransportError
 from .http import Download, EventStream
 from .request import Request
@@ -157,9 +158,12 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         rejection.position = position
         return rejection
 
+    is_not_applied = body.get("outcome") == "not_applied"
+    if body["code"] in ("unauthorized", "forbidden") and (request.is_read or is_not_applied):
+        return Denied(*description, retryable)
     if request.is_read:
         return NoAnswer(*description, retryable)
-    if body.get("outcome") == "not_applied":
+    if is_not_applied:
         return NotApplied(*description, retryable)
     # The server does not know which leases this client keeps alive and repairs.
     return OutcomeUnknown(*description, retryable=request.may_be_resent)
