@@ -11,6 +11,8 @@ import (
 	"unicode/utf8"
 )
 
+const largeMetaHeader = "Quorate-Large-Meta"
+
 // Option adds to a write. A write fails as not applied if it has an option that does not fit it.
 type Option interface {
 	applyTo(*Command)
@@ -29,6 +31,16 @@ func Meta(v any) Option {
 	return optionFunc(func(c *Command) {
 		c.fields.Meta = meta
 		c.fail(err)
+	})
+}
+
+// LargeMeta is like [Meta], but lets a name in the mode cp have up to 700 KiB instead of 16 KiB.
+// Watches omit such a value, and so do lists without [WithLargeMeta].
+func LargeMeta(v any) Option {
+	meta := Meta(v)
+	return optionFunc(func(c *Command) {
+		meta.applyTo(c)
+		c.allowsLargeMeta = true
 	})
 }
 
@@ -132,6 +144,8 @@ type Command struct {
 	fields commandFields
 	guards []guardFields
 	ttl    time.Duration
+	// allowsLargeMeta is true if the request needs largeMetaHeader.
+	allowsLargeMeta bool
 	// isOverdue is true if the command cleans up after a lease that could not be renewed.
 	isOverdue bool
 	// conditions counts the options that exclude each other.
@@ -272,6 +286,10 @@ func (c *Command) isDelete() bool {
 	return c.verb == verbUnregister || c.verb == verbLeave
 }
 
+func (c *Command) mayNeedLargeMeta() bool {
+	return c.verb == verbRegister && !c.allowsLargeMeta && len(c.fields.Meta) > 16<<10
+}
+
 // isHarmlessLate returns whether an abandoned attempt does no harm at any later time, so that the
 // command may be sent again (protocol C6). hasEpoch says whether it carries its lease's epoch.
 func (c *Command) isHarmlessLate(hasEpoch bool) bool {
@@ -293,13 +311,14 @@ func (c *Command) item() json.RawMessage {
 func (c *Command) request() *request {
 	fields := &c.fields
 	r := &request{method: http.MethodDelete, path: c.key().path(), isWrite: true, command: c}
+	r.header = http.Header{}
 	if fields.Token != "" {
 		r.query = "&token=" + url.QueryEscape(fields.Token)
 	}
 	if c.isDelete() {
 		r.decode = decodeAs[deletion]
 		if c.isOverdue {
-			r.header = http.Header{causeHeader: {causeExpiry}}
+			r.header.Set(causeHeader, causeExpiry)
 		}
 		return r
 	}
@@ -317,9 +336,12 @@ func (c *Command) request() *request {
 	case fields.Takeover:
 		r.query = "&takeover=true"
 	case fields.IfMatch != "":
-		r.header = http.Header{"If-Match": {`"` + fields.IfMatch + `"`}}
+		r.header.Set("If-Match", `"`+fields.IfMatch+`"`)
 	case fields.IfNoneMatch != "":
-		r.header = http.Header{"If-None-Match": {"*"}}
+		r.header.Set("If-None-Match", "*")
+	}
+	if c.allowsLargeMeta {
+		r.header.Set(largeMetaHeader, "true")
 	}
 	return r
 }

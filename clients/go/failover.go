@@ -301,6 +301,9 @@ func (a *attempts) toError() *Error {
 	if a.request.isGuarded && err.Code == codeWrongShape {
 		err.advice = "if the server does not know guards, upgrade the cluster"
 	}
+	if c := a.request.command; err.Code == codeTooLarge && c != nil && c.mayNeedLargeMeta() {
+		err.advice = "the option LargeMeta sends that header"
+	}
 	return err
 }
 

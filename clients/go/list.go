@@ -58,6 +58,9 @@ func (c *Client) list(ctx context.Context, path, query string, options []ReadOpt
 		// Only a server that cannot send whole lists obeys the limit.
 		r.query += "&limit=1000" + query
 		r.header = http.Header{"Quorate-Rows": {"true"}}
+		if slices.Contains(options, WithLargeMeta()) {
+			r.header.Set(largeMetaHeader, "true")
+		}
 		r.timeout = max(time.Until(deadline), time.Millisecond)
 		lifetime, end := context.WithCancel(ctx)
 		r.listLifetime = lifetime

@@ -17,8 +17,9 @@ const (
 
 // ReadOption changes the consistency of a read, or what a list includes.
 type ReadOption struct {
-	query     string
-	omitsMeta bool
+	query        string
+	omitsMeta    bool
+	hasLargeMeta bool
 }
 
 // Stale lets a server in the mode cp respond from its own copy, even without a quorum.
@@ -34,6 +35,11 @@ func MinRevision(revision Revision) ReadOption {
 // WithoutMeta makes a list omit all metadata; see [Entry.MetaOmitted]. A lookup ignores it.
 func WithoutMeta() ReadOption {
 	return ReadOption{omitsMeta: true}
+}
+
+// WithLargeMeta makes a list include the values of [LargeMeta]. A lookup always does.
+func WithLargeMeta() ReadOption {
+	return ReadOption{hasLargeMeta: true}
 }
 
 // Whereis returns the entry of a name. It fails with [ErrNotFound] if the name is free.

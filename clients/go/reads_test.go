@@ -3,6 +3,7 @@ package quorate
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -32,13 +33,24 @@ func listServer(t *testing.T, pause time.Duration, parts ...string) *link {
 
 func putLarge(t *testing.T, name string, n int) (meta string) {
 	meta = fmt.Sprintf(`{"n":%d,"text":"%s"}`, n, strings.Repeat("x", 20_000))
-	body := strings.NewReader(`{"owner":"a","meta":` + meta + `}`)
-	request := must(http.NewRequest("PUT", shared.urls[0]+"/v1/cp/names/"+name, body))
-	request.Header.Set("Quorate-Large-Meta", "true")
-	response := must(http.DefaultClient.Do(request))
-	response.Body.Close()
-	equal(t, response.StatusCode/100, 2)
+	c := connect(t, Config{}, shared.urls[0])
+	must(c.Register(background, name, "a", LargeMeta(json.RawMessage(meta))))
 	return meta
+}
+
+func TestALargeValueIsWrittenAndListedOnRequest(t *testing.T) {
+	c, name := begin(t)
+	value := state{strings.Repeat("x", 600_000)}
+	_, err := c.Register(background, name, "a", Meta(value))
+	failsWith(t, err, ErrNotApplied)
+	contains(t, err, "LargeMeta")
+
+	must(c.Register(background, name+"/1", "a", LargeMeta(value), IfAbsent()))
+	must(c.Commit(background, nil, RegisterCommand(name+"/2", "a", LargeMeta(value))))
+	equal(t, stateOf(must(c.Whereis(background, name+"/1"))) == value.State, true)
+	equal(t, must(c.Names(background, name)).Entries[1].MetaOmitted, true)
+	listed := must(c.Names(background, name, WithLargeMeta())).Entries[1]
+	equal(t, stateOf(listed) == value.State, true)
 }
 
 func TestAListThatIsCutOffIsReadAgainAndNeverReturned(t *testing.T) {

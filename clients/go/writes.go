@@ -152,8 +152,12 @@ func (c *Client) sendBatch(
 
 func batchRequest(commands []Command, guards []guardFields) *request {
 	items := make([]json.RawMessage, len(commands))
+	header := http.Header{}
 	for i := range commands {
 		items[i] = commands[i].item()
+		if commands[i].allowsLargeMeta {
+			header.Set(largeMetaHeader, "true")
+		}
 	}
 
 	body := map[string]any{"commands": items}
@@ -163,6 +167,7 @@ func batchRequest(commands []Command, guards []guardFields) *request {
 	return &request{
 		method:    http.MethodPost,
 		path:      "batch",
+		header:    header,
 		body:      encode(body),
 		decode:    decodeParts(len(commands)),
 		isWrite:   true,
