@@ -94,7 +94,9 @@ func TestAJoinIsNotAppliedIfOnlyItsLeaseHasAnUnknownOutcome(t *testing.T) {
 	c := connect(t, Config{Timeout: time.Second}, link.url)
 
 	failsWith(t, errorOf(c.NewLease(background, time.Minute)), ErrUnknownOutcome)
-	failsWith(t, errorOf(c.KeepJoined(background, name, "a")), ErrNotApplied, ErrUnavailable)
+	ctx, cancel := context.WithTimeout(background, time.Second)
+	defer cancel()
+	failsWith(t, errorOf(c.KeepJoined(ctx, name, "a")), ErrNotApplied, ErrUnavailable)
 	equal(t, link.count("PUT"), 0)
 }
 

@@ -301,6 +301,22 @@ func TestH2AMemberRejoinsWithItsLastMetadata(t *testing.T) {
 	failsWith(t, member.SetMeta(background, state{"up"}), ErrReleased, ErrNotApplied)
 }
 
+func TestAMemberThatStartsDuringAnOutageWaitsForItsEnd(t *testing.T) {
+	direct, group := begin(t)
+	link := newLink(t, shared.urls[0])
+	log := newOutput(t)
+	config := Config{Timeout: time.Second, Logger: slog.New(slog.NewTextHandler(log, nil))}
+	c := connect(t, config, link.url)
+	link.intercept(func(http.ResponseWriter, *message) bool { panic(http.ErrAbortHandler) })
+
+	result := make(chan error, 1)
+	go func() { result <- errorOf(c.KeepJoined(background, group, "a")) }()
+	until(t, "the first call has failed", func() bool { return log.String() != "" || len(result) > 0 })
+	link.fault.Store(nil)
+	succeeds(t, receive(t, result))
+	must(direct.Member(background, group, "a"))
+}
+
 func TestH2AMemberYieldsToALaterTwinUntilThatLeaves(t *testing.T) {
 	direct, group := begin(t)
 	link := newLink(t, shared.urls[0])

@@ -51,7 +51,8 @@ type metaUpdate struct {
 }
 
 // KeepJoined joins a group in the mode cp, under a lease of its own. The options are [Meta] and
-// [TTL]. The context applies only to this call, which fails if no server is available.
+// [TTL]. It waits until the member is listed, even through an outage, and fails only if ctx ends or
+// waiting cannot help. ctx does not limit how long the member stays.
 func (c *Client) KeepJoined(
 	ctx context.Context, group, member string, options ...Option,
 ) (*Membership, error) {
@@ -64,21 +65,8 @@ func (c *Client) KeepJoined(
 		return nil, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	lease, err := c.NewLease(ctx, ttl)
+	held, err := c.firstJoin(ctx, command, ttl)
 	if err != nil {
-		// Whatever has become of the lease, the join was not sent.
-		if failed := (*Error)(nil); errors.As(err, &failed) {
-			failed.call = command.String()
-			failed.outcome = ErrNotApplied
-		}
-		return nil, err
-	}
-	held, err := lease.bind(ctx, command)
-	if err != nil {
-		// The join may still be applied.
-		lease.revoke()
 		return nil, err
 	}
 
@@ -91,12 +79,58 @@ func (c *Client) KeepJoined(
 		updates: make(chan *metaUpdate, 1),
 		command: command,
 		held:    held,
-		lease:   lease,
+		lease:   held.lease,
 	}
 	m.joined, m.end = context.WithCancelCause(c.open)
 	m.leave = sync.OnceValue(m.startLeaving)
 	go m.run()
 	return m, nil
+}
+
+// firstJoin repeats a join until it succeeds, under one lease for as long as that is valid.
+func (c *Client) firstJoin(ctx context.Context, command Command, ttl time.Duration) (*Held, error) {
+	var lease *Lease
+	// An unknown outcome of a lease's creation does not count, because it lists no member.
+	outcome := ErrNotApplied
+	for hasWarned := false; ; hasWarned = true {
+		var err error
+		if lease == nil {
+			lease, err = c.NewLease(ctx, ttl)
+		}
+		if err == nil {
+			var held *Held
+			if held, err = lease.bind(ctx, command); err == nil {
+				return held, nil
+			}
+			if errors.Is(err, ErrUnknownOutcome) {
+				outcome = ErrUnknownOutcome
+			}
+		}
+
+		isTransient := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrLost)
+		if isTransient && !hasWarned && ctx.Err() == nil {
+			c.log.Warn("quorate: a member is waiting for a server", "error", err)
+		}
+		isRepeated := isTransient && sleep(ctx, jitter(retryPause))
+
+		// The join may still be applied.
+		if lease != nil && !(isRepeated && lease.isActive()) {
+			lease.revoke()
+			lease = nil
+		}
+		if isRepeated {
+			continue
+		}
+
+		if failed := (*Error)(nil); errors.As(err, &failed) {
+			failed.call = command.String()
+			failed.outcome = outcome
+			if ctx.Err() != nil {
+				failed.because(contextErrors(ctx)...)
+			}
+		}
+		return nil, err
+	}
 }
 
 // SetMeta replaces the member's metadata with the JSON object that v encodes to. If that has no
