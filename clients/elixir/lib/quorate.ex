@@ -36,6 +36,22 @@ defmodule Quorate do
   is released. The client scans the links about once a second, so it can miss a process that was
   started just before the exit.
 
+  ## Local reads
+
+  With the option `:local_reads`, the client remembers the owners and members that it has read, and
+  one watch tells it when they change. `whereis_name/1`, `send/2`, `owner/1`, `members/2`,
+  `fetch_members/2`, `publish/2` and `Quorate.Shards.call/4` then read a local table. They see the
+  client's own writes immediately, and those of others when the watch does, at most 4 s late.
+
+  These reads still ask a server:
+
+  - the first read of a name or group, and the first after it has changed
+  - a free name, an empty group, and a result with a dead pid or one on a disconnected node
+  - the lookup after a failed registration
+  - all reads while the watch is not current; see `watch_current?/1`
+
+  No other function uses the table, so `lookup/2` and fencing tokens never come from there.
+
   ## Options
 
   - `:endpoints`: the servers, as URLs or `"host:port"`. The short form means https with `:ssl`,
@@ -54,6 +70,10 @@ defmodule Quorate do
     at most 32 requests in flight, and a request's `:timeout` starts when it leaves the queue.
     Queued requests fail early if no server has responded for the `:timeout`. Keep-alives bypass the
     queue.
+  - `:local_reads`: `true` (the default in `ap`), `false` (the default in `cp`, whose reads are then
+    linearizable), or a list of prefixes of encoded names and groups, such as `["beam:{:cart, "]`.
+    The watch gets each change that the client may read, so use prefixes if others write a lot.
+  - `:local_memory`: the most bytes that the local table takes; 64 MiB by default.
   - `:credential`: the access token for servers that require one.
   - `:credential_file`: the path of a file with the access token, instead of `:credential`.
   - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`. Replacing the
@@ -87,9 +107,10 @@ defmodule Quorate do
   # - `Record`, `Transaction`: entries that belong to no process, and writes with guards.
   # - `Place`: a process that waits in the queue of a name.
   # - `Watcher`, `Feed`: watches, and the streams that they share.
+  # - `Table`: local reads.
 
   alias Quorate.{Client, ClientConfig, Clock, Entry, Key, Limiter, Log, Meta, Name, Owner}
-  alias Quorate.{ProcessTree, Record, Release, Renewer, Transaction, Watcher}
+  alias Quorate.{ProcessTree, Record, Release, Renewer, Table, Transaction, Watcher}
 
   @typedoc """
   A name or a group, which can be any term. The registry stores strings unchanged, and encodes other
@@ -194,7 +215,7 @@ defmodule Quorate do
     {config, name, text} = split(key)
     meta = Meta.normalize!(Keyword.validate!(options, meta: %{})[:meta])
 
-    with nil <- local_owner(config, text),
+    with nil <- Table.holder(config, name),
          :ok <- claim(config, %Entry{key: {:name, text}, pid: pid, name: name, meta: meta}) do
       :yes
     else
@@ -231,17 +252,9 @@ defmodule Quorate do
   """
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
-    {config, _, text} = split(key)
-    owner = local_owner(config, text) || owner(key)
+    {config, name} = Key.split(key)
+    owner = Table.holder(config, name) || read_owner(config, name)
     if is_pid(owner), do: owner, else: :undefined
-  end
-
-  # In `ap`, a process keeps its name even while the entry is missing from the registry.
-  defp local_owner(%{mode: :cp}, _text), do: nil
-
-  defp local_owner(config, text) do
-    entry = Renewer.find(config.name, {:name, text})
-    if entry && not entry.lost && Process.alive?(entry.pid), do: entry.pid
   end
 
   @doc "Sends a message to the named process, or exits if there is none. This is a `:via` callback."
@@ -271,8 +284,15 @@ defmodule Quorate do
   @doc "Returns the owner of a name according to the registry, or `nil`."
   @spec owner(key) :: owner | nil
   def owner(key) do
-    {config, _, name} = split(key)
-    config |> Limiter.run(fn -> Entry.owner(config, name) end) |> unwrap!()
+    {config, name} = Key.split(key)
+    read_owner(config, name)
+  end
+
+  defp read_owner(config, name) do
+    with nil <- Table.get(config, :owner, name) do
+      {owner, _origin} = read!(config, :owner, name, &Entry.owner(config, &1))
+      owner
+    end
   end
 
   @doc """
@@ -326,7 +346,7 @@ defmodule Quorate do
         do: &Transaction.put(&1, name, body, options[:if_match], guards),
         else: &Record.put(&1, name, body, options[:if_match])
 
-    case within(config, options[:timeout], write) do
+    case Table.writing(config, [{:name, name}], fn -> within(config, options[:timeout], write) end) do
       :conflict -> {:error, :conflict}
       {:error, {_kind, _why} = reason} -> fail!(reason)
       result -> result
@@ -549,11 +569,18 @@ defmodule Quorate do
   """
   @spec fetch_members(key, meta: boolean) :: {:sure | :unsure, [{owner, map | :omitted}]}
   def fetch_members(key, options \\ []) do
-    {config, _, group} = split(key)
-    options = Keyword.validate!(options, meta: true)
-    {certainty, members} = config |> within(nil, &Entry.members(&1, group, options)) |> unwrap!()
-    Client.note_list(config, key, certainty)
-    {certainty, members}
+    {config, group} = Key.split(key)
+    with_meta = options == [] or Keyword.validate!(options, meta: true)[:meta]
+    kind = if with_meta, do: :members, else: :bare_members
+
+    if members = Table.get(config, kind, group) do
+      {:sure, members}
+    else
+      {members, origin} = read!(config, kind, group, &Entry.members(config, &1, meta: with_meta))
+      certainty = if origin.standing == :sure, do: :sure, else: :unsure
+      Client.note_list(config, key, certainty)
+      {certainty, members}
+    end
   end
 
   @doc """
@@ -655,7 +682,9 @@ defmodule Quorate do
 
   # Registers an entry in the calling process, and then hands it over to the renewer.
   defp claim(config, entry) do
-    with {:ok, entry} <- Limiter.run(config, fn -> Entry.claim(config, entry) end),
+    write = fn -> Limiter.run(config, fn -> Entry.claim(config, entry) end) end
+
+    with {:ok, entry} <- Table.writing(config, [entry.key], write),
          do: Renewer.keep(config.name, entry)
   end
 
@@ -665,14 +694,23 @@ defmodule Quorate do
 
     if entries != [] do
       options = [queued_at: Clock.monotonic()]
+      release = fn -> Limiter.run(config, fn -> Release.run(config, entries, options) end) end
 
-      case Limiter.run(config, fn -> Release.run(config, entries, options) end) do
+      case Table.writing(config, Enum.map(entries, & &1.key), release) do
         {:error, _not_sent} -> Renewer.release_later(config.name, entries)
         unreleased -> Renewer.release_later(config.name, unreleased)
       end
     end
 
     :ok
+  end
+
+  # Asks a server for something that the local table may keep. `read` gets the encoded name.
+  defp read!(config, kind, name, read) do
+    case Table.fill(config, kind, name, &Limiter.run(config, fn -> read.(&1) end)) do
+      {:ok, value, origin} -> {value, origin}
+      {:error, reason} -> fail!(reason)
+    end
   end
 
   # Calls `fun` with a config whose timeout is what remains of `timeout` after the limiter's queue.

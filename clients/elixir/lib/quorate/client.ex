@@ -50,14 +50,14 @@ defmodule Quorate.Client do
   end
 
   @doc """
-  Reads a whole list as one response. Returns `{:ok, {:sure | :unsure, entries}}`, or an error of
+  Reads a whole list as one response. Returns `{:ok, entries, origin}`, or an error of
   `failure/1`. `key` is the field that has the entries if the server knows no rows.
   """
   def list(config, path, key) do
     # Only a server that cannot send whole lists obeys the limit.
     with {:ok, 200, body, origin} <- read_sure(config, path <> "limit=1000&"),
          {:ok, entries} <- entries(body, key) do
-      {:ok, {if(origin.standing == :sure, do: :sure, else: :unsure), entries}}
+      {:ok, entries, origin}
     else
       {:ok, _status, %{"code" => "malformed"} = problem, _origin} ->
         advice = "If the server does not know a parameter, upgrade the servers"

@@ -15,6 +15,7 @@ defmodule Quorate.ClientConfig do
   - `credential`, `ssl`: functions that return the current access token and TLS options.
   - `servers`: the endpoints, and what the client has learned about them.
   - `limiter`, `feeds`, `pool`: its `Quorate.Limiter`, `Quorate.Feeds` and `Quorate.HTTP.Pool`.
+  - `table`: its `Quorate.Table`.
   """
   @type t :: %__MODULE__{
           name: module,
@@ -22,20 +23,25 @@ defmodule Quorate.ClientConfig do
           ttl: pos_integer,
           timeout: pos_integer,
           queue_timeout: pos_integer,
+          local_reads: boolean | [String.t()],
+          local_memory: pos_integer,
           cluster_id: String.t() | nil,
           credential: (() -> String.t()) | nil,
           ssl: (() -> keyword),
           servers: Servers.t(),
           limiter: pid,
           feeds: pid,
-          pool: pid
+          pool: pid,
+          table: Quorate.Table.t()
         }
   @enforce_keys ~w(name mode ttl timeout queue_timeout cluster_id credential ssl)a ++
-                  ~w(servers limiter feeds pool)a
+                  ~w(local_reads local_memory servers limiter feeds pool table)a
   defstruct @enforce_keys
 
   @options [
     :endpoints,
+    :local_reads,
+    local_memory: 64 * 1024 * 1024,
     name: Quorate,
     mode: :cp,
     ttl: 10_000,
@@ -49,10 +55,11 @@ defmodule Quorate.ClientConfig do
   # A secret may also be misplaced in a path, or be a password in a URL.
   @secret_options [:credential, :credential_file, :endpoints, :ssl]
   @one_day 86_400_000
+  @local_memory_min 16_384
 
   @doc "Validates a client's options, and publishes the resulting config. Raises if they are wrong."
-  @spec publish(keyword, limiter: pid, feeds: pid, pool: pid) :: t
-  def publish(options, limiter: limiter, feeds: feeds, pool: pool) do
+  @spec publish(keyword, limiter: pid, feeds: pid, pool: pid, table: Quorate.Table.t()) :: t
+  def publish(options, limiter: limiter, feeds: feeds, pool: pool, table: table) do
     options = options |> validate!() |> hide_secrets() |> Map.new() |> Variables.fill()
     options = Map.update!(options, :credential_file, &(&1 && &1.()))
     check_paths!([credential_file: options.credential_file] ++ options.ssl.())
@@ -72,13 +79,16 @@ defmodule Quorate.ClientConfig do
       ttl: options.ttl,
       timeout: options.timeout,
       queue_timeout: options.queue_timeout,
+      local_reads: local_reads!(Map.get(options, :local_reads, options.mode == :ap)),
+      local_memory: local_memory!(options.local_memory),
       ssl: Reload.ssl(options.name, ssl),
       credential: credential,
       cluster_id: cluster_id!(options.cluster_id),
       servers: Servers.new(endpoints),
       limiter: limiter,
       feeds: feeds,
-      pool: pool
+      pool: pool,
+      table: table
     }
 
     Servers.refresh(config, 0)
@@ -186,6 +196,19 @@ defmodule Quorate.ClientConfig do
     time = options[key]
     unless time in minimum..@one_day, do: invalid!(key, "#{minimum} to #{@one_day} ms", time)
   end
+
+  defp local_reads!(is_enabled) when is_boolean(is_enabled), do: is_enabled
+
+  defp local_reads!(prefixes) do
+    if is_list(prefixes) and prefixes != [] and Enum.all?(prefixes, &is_binary/1),
+      do: prefixes,
+      else: invalid!("local_reads", ~s(true, false or prefixes such as ["carts/"]), prefixes)
+  end
+
+  defp local_memory!(bytes) when is_integer(bytes) and bytes >= @local_memory_min, do: bytes
+
+  defp local_memory!(other),
+    do: invalid!("local_memory", "at least #{@local_memory_min} bytes", other)
 
   defp with_ssl_defaults(options) do
     match = :public_key.pkix_verify_hostname_match_fun(:https)

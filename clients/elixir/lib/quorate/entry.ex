@@ -247,11 +247,14 @@ defmodule Quorate.Entry do
 
   def body(entry), do: %{meta: entry.meta, lease: entry.lease}
 
-  @doc "Returns `{:ok, owner}`: a pid, a string, or `nil`."
+  @doc "Returns `{:ok, owner, origin}`. The owner is a pid, a string, or `nil`."
   def owner(config, name) do
-    case Client.call(config, "GET", path({:name, name}) <> "?") do
-      {:ok, 200, %{"owner" => owner}} -> {:ok, Owner.parse(owner)}
-      {:ok, 404, %{"code" => "not_found"}} -> {:ok, nil}
+    response = Client.request(config, "GET", path({:name, name}) <> "?")
+    with {:ok, _status, _body, origin} <- response, do: Search.start(config, origin)
+
+    case response do
+      {:ok, 200, %{"owner" => owner}, origin} -> {:ok, Owner.parse(owner), origin}
+      {:ok, 404, %{"code" => "not_found"}, origin} -> {:ok, nil, origin}
       other -> Client.failure(other)
     end
   end
@@ -282,17 +285,17 @@ defmodule Quorate.Entry do
   # timestamp. The decimal fencing tokens of `cp` keep their order when parsed in the same way.
   defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
-  @doc "Returns `{:ok, {:sure | :unsure, [{member, meta}]}}`."
+  @doc "Returns `{:ok, [{member, meta}], origin}`."
   def members(config, group, meta: with_meta) do
     path = "/groups/#{encode(group)}/members?#{unless with_meta, do: "meta=false&"}"
 
-    with {:ok, {certainty, entries}} <- Client.list(config, path, "members") do
+    with {:ok, entries, origin} <- Client.list(config, path, "members") do
       members =
         for entry <- entries,
             member = Owner.parse(entry["member"]),
             do: {member, Rows.meta(entry)}
 
-      {:ok, {certainty, members}}
+      {:ok, members, origin}
     end
   end
 

@@ -137,7 +137,7 @@ defmodule Quorate.Feed do
   end
 
   defp open_at(state, server) do
-    case Connection.open(state.config, server, state.topic) do
+    case Connection.open(state.config, server, [initial: true] ++ state.topic.filters) do
       {:ok, connection} ->
         listen(%{state | connection: connection, outage: Outage.accepted(state.outage)})
 

@@ -11,8 +11,12 @@ defmodule Quorate.Key do
 
   @doc "Splits a key into its client's config and the name. Raises if there is no such client."
   @spec split(Quorate.key()) :: {ClientConfig.t(), Quorate.name()}
-  def split({client, _name} = key) do
-    if ClientConfig.alias?(client), do: split_at_alias(key), else: {default_client!(key), key}
+  def split({client, name} = key) when is_atom(client) do
+    case ClientConfig.lookup(client) do
+      %ClientConfig{} = config -> {config, name}
+      :reserved -> {default_client!(key), key}
+      nil -> {reserve!(key), key}
+    end
   end
 
   def split(name), do: {default_client!(name), name}
@@ -26,20 +30,16 @@ defmodule Quorate.Key do
 
   def split_known(name), do: {nil, name}
 
-  defp split_at_alias({client, name} = key) do
-    case ClientConfig.lookup(client) do
-      %ClientConfig{} = config ->
-        {config, name}
+  # Returns the default client, and keeps the first element of the pair from becoming another.
+  defp reserve!({client, _name} = key) do
+    config = default_client!(key)
 
-      :reserved ->
-        {default_client!(key), key}
-
-      nil ->
-        config = default_client!(key)
-        ClientConfig.reserve(client)
-        unless Code.ensure_loaded?(client), do: warn_of_typo(key)
-        {config, key}
+    if ClientConfig.alias?(client) do
+      ClientConfig.reserve(client)
+      unless Code.ensure_loaded?(client), do: warn_of_typo(key)
     end
+
+    config
   end
 
   # This is not an error, because `{Cart, 17}` is a valid name on a node without the module `Cart`.

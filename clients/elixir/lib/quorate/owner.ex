@@ -39,6 +39,9 @@ defmodule Quorate.Owner do
   """
   def parse(text), do: if(stand_in?(text), do: nil, else: parse_pid(text))
 
+  @doc "Returns whether a string has the form that `text/1` gives it."
+  def encodes_pid?(text), do: String.contains?(text, "@") and text =~ format()
+
   defp format, do: ~r{^([^/@]+@[^/@]+)/(\d+)\.(\d+)\.(\d+)\.(\d+)$}
 
   defp parse_pid(text) do

@@ -182,7 +182,7 @@ defmodule Quorate.Renewal do
 
   defp winner(config, %{key: {:name, name}}) do
     case Entry.owner(%{config | timeout: min(div(config.ttl, 10), @winner_timeout)}, name) do
-      {:ok, owner} -> owner
+      {:ok, owner, _origin} -> owner
       {:error, _} -> nil
     end
   end

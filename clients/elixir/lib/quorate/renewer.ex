@@ -16,7 +16,7 @@ defmodule Quorate.Renewer do
   use GenServer, shutdown: 10_000
 
   alias Quorate.{ClientConfig, Clock, Entry, Feeds, Fence, Guard, Limiter, Log, Outcome}
-  alias Quorate.{ProcessTree, Release, Renewal, Slots}
+  alias Quorate.{ProcessTree, Release, Renewal, Slots, Table}
   alias Quorate.HTTP.Pool
   alias Quorate.Renewer.{Bindings, Releases, Repairs}
 
@@ -130,7 +130,9 @@ defmodule Quorate.Renewer do
     {:ok, limiter} = Limiter.start_link()
     {:ok, feeds} = Feeds.start_link()
     {:ok, pool} = Pool.start_link()
-    config = ClientConfig.publish(options, limiter: limiter, feeds: feeds, pool: pool)
+    {:ok, table} = Table.Store.start_link()
+    parts = [limiter: limiter, feeds: feeds, pool: pool, table: table]
+    config = ClientConfig.publish(options, parts)
 
     send(self(), :renew)
     {:ok, %__MODULE__{config: config}}
@@ -260,7 +262,7 @@ defmodule Quorate.Renewer do
       pid == state.releases.task ->
         {:noreply, %{state | releases: Releases.finish(state.releases, config)}}
 
-      pid in [config.limiter, config.feeds, config.pool] ->
+      pid in [config.limiter, config.feeds, config.pool, config.table.store] ->
         {:stop, reason, state}
 
       # A renewal has ended.
@@ -335,7 +337,19 @@ defmodule Quorate.Renewer do
     do: %{state | releases: Releases.add(state.releases, state.config, entries)}
 
   defp get(state, key), do: Bindings.get(state.bindings, key)
-  defp add(state, entry), do: update_in(state.bindings, &Bindings.add(&1, state.config, entry))
-  defp put(state, entry), do: update_in(state.bindings, &Bindings.put(&1, entry))
-  defp remove(state, entry), do: update_in(state.bindings, &Bindings.remove(&1, entry))
+
+  defp add(state, entry) do
+    Table.set_held(state.config, entry, true)
+    update_in(state.bindings, &Bindings.add(&1, state.config, entry))
+  end
+
+  defp put(state, entry) do
+    if entry.lost, do: Table.set_held(state.config, entry, false)
+    update_in(state.bindings, &Bindings.put(&1, entry))
+  end
+
+  defp remove(state, entry) do
+    Table.set_held(state.config, entry, false)
+    update_in(state.bindings, &Bindings.remove(&1, entry))
+  end
 end

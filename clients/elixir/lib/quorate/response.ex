@@ -52,7 +52,8 @@ defmodule Quorate.Response do
     end
   end
 
-  defp header(headers, name) do
+  @doc "Returns the value of a header, or `nil`."
+  def header(headers, name) do
     prefix = name <> ": "
     line = Enum.find(headers, &String.starts_with?(&1, prefix))
     if line, do: String.replace_prefix(line, prefix, "")

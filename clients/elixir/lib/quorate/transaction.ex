@@ -4,7 +4,7 @@ defmodule Quorate.Transaction do
   #
   # `guards!/2` and `commands!/2` run in the caller, so that a malformed argument raises there.
 
-  alias Quorate.{Client, Entry, Fence, Key, Meta, Name, Record, Renewer}
+  alias Quorate.{Client, Entry, Fence, Key, Meta, Name, Record, Renewer, Table}
 
   @typedoc "The JSON of each guard, with its name as the caller wrote it."
   @type guards :: [{Quorate.key(), map}]
@@ -67,13 +67,19 @@ defmodule Quorate.Transaction do
   def run(config, commands, guards) do
     # The field `guards` makes a batch a transaction, even if the list is empty.
     body = %{commands: commands, guards: bodies(guards)}
+    write = fn -> fenced(config, guards, &Client.call(config, "POST", "/batch?", body, &1)) end
 
-    case fenced(config, guards, &Client.call(config, "POST", "/batch?", body, &1)) do
+    case Table.writing(config, Enum.flat_map(commands, &keys/1), write) do
       {:ok, 200, %{"results" => results}} -> {:ok, Enum.map(results, &result(config, &1))}
       {:ok, _, %{"code" => "guard_failed"} = problem} -> {:error, failed(config, guards, problem)}
       {:ok, _, %{"code" => code, "command" => index}} -> {:error, {:rejected, index, code}}
       other -> Client.failure(other)
     end
+  end
+
+  defp keys(command) do
+    for {_verb, fields} <- command,
+        do: if(fields[:name], do: {:name, fields.name}, else: {:group, fields.group})
   end
 
   defp result(config, %{"entry" => json}), do: Record.parse(config, json)

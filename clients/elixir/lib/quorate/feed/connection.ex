@@ -54,9 +54,8 @@ defmodule Quorate.Feed.Connection do
   defp read_path(:group, group), do: "/groups/#{group}/members?limit=1&"
 
   @doc "Opens a stream. Returns `{:ok, connection}`, or `:error` with a `t:Quorate.HTTP.result/0`."
-  def open(config, server, topic) do
-    path = "/watch?initial=true&" <> URI.encode_query(topic.filters, :rfc3986)
-
+  def open(config, server, parameters) do
+    path = "/watch?" <> URI.encode_query(parameters, :rfc3986)
     headers = ["quorate-rows: true", "quorate-heartbeats: true"]
 
     case HTTP.open_stream(config, server, path, config.timeout, headers) do
