@@ -1,7 +1,6 @@
 """Leases share threads and requests, but one lease cannot hold up another."""
 
 import asyncio
-import contextlib
 import threading
 from unittest import mock
 
@@ -106,9 +105,8 @@ class RenewerTest(ClusterTest):
         client.call_timed = requests = mock.Mock(side_effect=call_once_all_are_queued)
 
         async def join(member):
-            with contextlib.suppress(quorate.NotApplied):
-                async with client.group(self.name).join(member):
-                    self.fail("no server has responded")
+            async with client.group(self.name).join(member) as membership:
+                self.assertFalse(membership.joined)
 
         async def main():
             joins = asyncio.gather(*[join(str(at)) for at in range(500)])
@@ -117,6 +115,9 @@ class RenewerTest(ClusterTest):
             all_queued.set()
             await joins
 
-        asyncio.run(asyncio.wait_for(main(), SOON))
+        # Only the first attempts count, because only they delay the application.
+        with mock.patch.object(quorate.Membership, "_queue_retry"):
+            with mock.patch("quorate.recipes.group.log"):
+                asyncio.run(asyncio.wait_for(main(), SOON))
         # The breaker opens after POOL_SIZE failures. Each other thread may have one more in flight.
         self.assertLess(requests.call_count, 2 * POOL_SIZE)
