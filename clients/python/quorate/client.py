@@ -341,7 +341,8 @@ class Client(Session):
         on_lost: Callable[[LeaseLost], object] | None = None,
     ) -> Election:
         """Returns a candidate for a name. If the leader crashes, another candidate takes over after
-        `ttl` seconds. `on_lost` is called in a separate thread as soon as the name may be lost.
+        `ttl` seconds. `on_lost` is called in a separate thread as soon as the name may be lost, or
+        the leader is asked to yield.
         """
         return Election(self, name, owner, ttl, meta, on_lost)
 

@@ -43,6 +43,8 @@ class Entry:
     revision: str = ""
     #: True if the metadata is above 16 KiB, or was not asked for. `whereis` returns it.
     meta_omitted: bool = False
+    #: True if the lease has ended, and the entry only stays for its `linger_ms`. Nobody holds it.
+    lingering: bool = False
 
     @property
     def guard(self) -> Guard:
@@ -66,6 +68,7 @@ class Entry:
         fields["since"] = body["registered_at"] if "name" in body else body["joined_at"]
         fields["revision"] = body.get("revision", "")
         fields["meta_omitted"] = "meta_omitted" in body
+        fields["lingering"] = body.get("lingering", False)
         if not entry.meta_omitted:
             fields["meta"] = body["meta"]
         return entry
@@ -89,6 +92,8 @@ class Entry:
                 fields["member"] = holder
             else:
                 raise ValueError(f"a row has the flags {flags!r}")
+            if "l" in flags:
+                fields["lingering"] = True
             fields["_columns"] = rest
             entries.append(entry)
         return entries
@@ -99,11 +104,12 @@ class Entry:
     def _values(self) -> tuple[object, ...]:
         key = (self.name, self.owner, self.group, self.member)
         meta = None if self.meta_omitted else self.meta
-        return (key, self.lease, self.token, self.since, self.revision, meta)
+        return (key, self.lease, self.token, self.since, self.revision, meta, self.lingering)
 
     def __repr__(self) -> str:
         key, holder = (self.name, self.owner) if self.name else (self.group, self.member)
-        return f"<Entry {key!r}: {holder!r}, token {self.token}>"
+        note = ", lingering" if self.lingering else ""
+        return f"<Entry {key!r}: {holder!r}, token {self.token}{note}>"
 
 
 class _LazyField:
@@ -168,7 +174,7 @@ class PastGrant:
     token: Token
     since: str
     until: str
-    #: `release` by the holder, `expiry`, or `intervention` by another client.
+    #: `release` by the holder, `expiry`, or `intervention` by another client, such as a yield.
     cause: str
     #: `unregistered`, `lease_revoked`, `lease_expired` or `replaced`.
     reason: str
@@ -195,12 +201,16 @@ class History:
 
     past: tuple[PastGrant, ...]
     current: Entry | None
+    #: The entry of the name while it only lingers, so that it has no holder but is not free.
+    lingering: Entry | None = None
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> History:
         """Parses a history from its JSON form in the HTTP API."""
+        past = tuple(map(PastGrant.read, body["past"]))
         current = body["current"]
-        return cls(tuple(map(PastGrant.read, body["past"])), current and Entry.read(current))
+        lingering = body.get("lingering")
+        return cls(past, current and Entry.read(current), lingering and Entry.read(lingering))
 
 
 @dataclass(frozen=True)

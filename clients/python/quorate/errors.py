@@ -54,6 +54,10 @@ class Refused(Error):
     outcome = "not_applied"
     #: The index of the command whose rejection has stopped a transaction.
     command: int | None = None
+    #: True if the lease is no longer renewed because its holder was asked to yield.
+    yielded: bool = False
+    #: The number of holders and waiters before this waiter of a semaphore.
+    ahead: int = 0
 
 
 class GuardFailed(Refused):
@@ -92,6 +96,7 @@ class LeaseLost(Error):
     - `name_lost`: a name was unregistered, taken over, or lost in a conflict.
     - `member_lost`: a membership was removed.
     - `lease_expired`: no keep-alive has succeeded in time, or a server says that the lease is over.
+    - `lease_yielded`: the holder was asked to yield, and keeps its entries while it is `owned`.
     - `lease_closed`, `client_closed`: this process has closed the lease or its client.
     - `lease_foreign`: the lease belongs to the process that this one was forked from.
     - Any other code is that of a server that has permanently rejected a keep-alive.

@@ -11,6 +11,7 @@ from .runtime.steps import Steps
 from .session import Session
 from .transport.epoch import Epochs
 from .transport.request import Request, guard_bodies, register_command, register_request
+from .transport.response import read_deletion
 
 
 @dataclass(frozen=True)
@@ -90,7 +91,7 @@ def transact(
 
 def read_success(result: Mapping[str, Any]) -> Entry | bool:
     """Parses a successful result of a batch: an entry, or whether a deletion has found one."""
-    return Entry.read(result["entry"]) if "entry" in result else bool(result["ended"] == "now")
+    return Entry.read(result["entry"]) if "entry" in result else read_deletion(result)
 
 
 def _command_body(command: Command) -> dict[str, Any]:

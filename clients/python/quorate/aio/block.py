@@ -96,17 +96,15 @@ class Block(Generic[Held]):
         await self._closed.wait_async(background.EXIT_TIMEOUT if is_urgent else None)
         return is_own
 
-    def cancel_body(self, delay: float = 0.0) -> None:
+    def cancel_body(self, delay: float = 0.0, is_repeated: bool = True) -> None:
         """Cancels the body unless it has left the block by then. Any thread may call this."""
-        if delay:
-            call_soon(self.loop, lambda: self.loop.call_later(delay, self._cancel))
-        else:
-            call_soon(self.loop, self._cancel)
 
-    def _cancel(self) -> None:
-        if not self.stop.wait() and self.body.cancel():
-            # Code may swallow a cancellation, as `asyncio.wait_for` does before Python 3.12.
-            self.loop.call_later(CANCEL_PERIOD, self._cancel)
+        def cancel() -> None:
+            if not self.stop.wait() and self.body.cancel() and is_repeated:
+                # Code may swallow a cancellation, as `asyncio.wait_for` does before Python 3.12.
+                self.loop.call_later(CANCEL_PERIOD, cancel)
+
+        call_soon(self.loop, (lambda: self.loop.call_later(delay, cancel)) if delay else cancel)
 
     def release(self) -> None:
         """Starts the release without waiting. Any thread may call this, and more than once."""

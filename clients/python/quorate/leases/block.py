@@ -17,6 +17,7 @@ from typing import Any, Callable, Generic, Protocol, TypeVar
 
 from ..aio import AbandonedThreads, Block, Releasable, Stop
 from ..errors import LeaseLost
+from ..runtime.clock import now
 from ..runtime.interruptions import ExitGuard, guarded
 from . import ending, losses
 from .state import LeaseState
@@ -180,7 +181,13 @@ def _attach(lease: AnyLease, on_lost: Callable[[LeaseLost], object] | None) -> A
 
 
 def _supervise_body(block: Block[Any], lease: LeaseState) -> None:
-    """Cancels the body immediately after a loss, and after a grace period if the client closes."""
+    """Cancels the body immediately after a loss, and after a grace period if the client closes or
+    the holder is asked to yield."""
+
+    def on_yield(_: LeaseLost) -> None:
+        # A body that stops only when it is cancelled needs the other half for its `finally`.
+        if not lease.loss:
+            block.cancel_body(min(lease.validity.remaining(now()) / 2, GRACE), is_repeated=False)
 
     def on_lost(lost: LeaseLost) -> None:
         if not losses.is_closed(lost):
@@ -192,6 +199,7 @@ def _supervise_body(block: Block[Any], lease: LeaseState) -> None:
         lease.client._shared(InterruptedBlocks).add(block)
 
     ending.begin_work(lease, on_client_closed)
+    lease.listen(on_yield, is_early=True)
     lease.listen(on_lost)
 
 

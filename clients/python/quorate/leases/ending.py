@@ -15,16 +15,19 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Mapping
 from typing import Callable
 
 from ..entries import Entry, entry_path
 from ..errors import Error, OutcomeUnknown, Refused
 from ..runtime import background
 from ..runtime.background import log
+from ..runtime.clock import now
 from ..runtime.scheduling import CircuitBreaker, Pool
 from ..session import POOL_SIZE
 from ..transport.epoch import Epoch
-from ..transport.response import LEASE_GONE
+from ..transport.request import Request
+from ..transport.response import LEASE_GONE, read_deletion
 from . import losses
 from .bindings import Binding
 from .broadcast import Broadcast
@@ -156,7 +159,8 @@ def _revoke(
     else:
         # A member stays on a former lease that has survived an outage, until it has rejoined.
         while epochs:
-            reply = client.call_timed(revoke_request(epochs[0]), bool, deadline - time.monotonic())
+            request = revoke_request(epochs[0], _cause(lease, lease.closed_at))
+            reply = client.call_timed(request, bool, deadline - time.monotonic())
             if isinstance(reply.result, Error) and reply.result.code not in LEASE_GONE:
                 raise reply.result
             # A later attempt continues where this one has stopped.
@@ -165,12 +169,17 @@ def _revoke(
     lease.is_revoked = True
 
 
+def _cause(lease: LeaseState, began_at: float) -> Mapping[str, str]:
+    """Returns the headers that keep the history from calling a cleanup an orderly release."""
+    return {"Quorate-Cause": "expiry"} if lease.was_overdue(began_at) else {}
+
+
 def delete(lease: LeaseState, entry: Entry, binding: Binding | None = None) -> bool:
     """Deletes an entry of a lease. In `ap`, also deletes the binding's former grants. Returns false
     if the entry was already gone, or if a twin has it. If no server responds, raises
     `OutcomeUnknown` and keeps trying in the background."""
     if lease.client.mode == "cp":
-        attempt = functools.partial(_delete_in_cp, lease, entry)
+        attempt = functools.partial(_delete_in_cp, lease, entry, _cause(lease, now()))
     else:
         attempt = functools.partial(_delete_in_ap, lease, entry, binding)
 
@@ -183,7 +192,9 @@ def delete(lease: LeaseState, entry: Entry, binding: Binding | None = None) -> b
         raise OutcomeUnknown(*error.args) from error
 
 
-def _delete_in_cp(lease: LeaseState, entry: Entry, deadline: float) -> bool:
+def _delete_in_cp(
+    lease: LeaseState, entry: Entry, headers: Mapping[str, str], deadline: float
+) -> bool:
     path = entry_path(entry)
 
     # A twin's takeover keeps the membership's fencing token, so check the lease too.
@@ -193,8 +204,9 @@ def _delete_in_cp(lease: LeaseState, entry: Entry, deadline: float) -> bool:
         return False
 
     epoch = lease.epochs.get(entry.lease or "")
+    request = Request("DELETE", f"{path}?token={entry.token}", None, headers, epoch)
     try:
-        return lease.client.end(path, entry.token, deadline - time.monotonic(), epoch)
+        return lease.client.call(request, read_deletion, deadline - time.monotonic())
     except Refused as error:
         # The lease has ended, and the membership has moved to another lease.
         if error.code in LEASE_GONE:

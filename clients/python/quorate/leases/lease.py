@@ -38,6 +38,9 @@ class Lease:
     entries, so check each name with `holds`. A removed member rejoins, unless another process has
     since joined with the same member id. Losing a `required` entry loses the whole lease.
 
+    If the holder is asked to yield, `valid` becomes false, and `lost` has the code `lease_yielded`.
+    The holder can save its state while `owned` is true, and should then close the lease.
+
     In `cp`, a lease that has expired or was revoked is lost. In `ap`, it is replaced: this object
     creates a lease with a new `id` and restores all entries, with new fencing tokens. Meanwhile
     `holds` is false, but `valid` becomes false only if a name is still missing at the former
@@ -51,11 +54,14 @@ class Lease:
     ) -> None:
         """Creates the lease at a server. The `acquire` of a `LeaseBlock` passes its `stop` on."""
         client._check_open()
-        self.ttl = ttl
-        self._state = self._new_state(client, ttl)
+        self._adopt(self._new_state(client, ttl))
+        self._open(timeout, stop)
+
+    def _adopt(self, state: LeaseState) -> None:
+        self.ttl = state.ttl
+        self._state = state
         self._exit_guard = ExitGuard()
         self._block: LeaseBlock[Lease] | None = None
-        self._open(timeout, stop)
 
     def _new_state(self, client: Session, ttl: float) -> LeaseState:
         return LeaseState(client, client._shared(Renewer), ttl)
@@ -89,6 +95,11 @@ class Lease:
         # A `with` block whose body has last seen false raises `LeaseLost` on exit.
         is_valid = self._state.was_valid_at_last_check = self.remaining > 0
         return is_valid
+
+    @property
+    def owned(self) -> bool:
+        """Like `valid`, but stays true during an orderly stop, until the lease's deadline."""
+        return self._state.is_owned()
 
     @property
     def remaining(self) -> float:
@@ -135,16 +146,18 @@ class Lease:
         return state.loss_of(entry)
 
     def when_lost(self, callback: Callable[[LeaseLost], object]) -> None:
-        """Calls `callback` in a separate thread when the lease is lost, but not on `close`."""
+        """Calls `callback` in a separate thread once the lease is lost or the holder is asked to
+        yield, but not on `close`. After a yield, `end_process` waits for the lease's deadline."""
 
         def notify(lost: LeaseLost) -> None:
             if not losses.is_closed(lost):
                 spawn(f"lease {self.id} lost", lambda: callback(lost))
 
-        if callback is losses.end_process:
+        is_fatal = callback is losses.end_process
+        if is_fatal:
             # `end_process` prints the reason itself.
             self._state.logs_loss = False
-        self._state.listen(notify)
+        self._state.listen(notify, is_early=not is_fatal)
 
     def register(
         self,

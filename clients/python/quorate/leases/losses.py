@@ -17,6 +17,10 @@ def expired() -> LeaseLost:
     return LeaseLost("lease_expired", "The lease could not be kept alive in time.")
 
 
+def yielded() -> LeaseLost:
+    return LeaseLost("lease_yielded", "The holder was asked to yield.")
+
+
 def closed() -> LeaseLost:
     return LeaseLost("lease_closed", "The lease was closed.")
 

@@ -139,6 +139,12 @@ def handle_missing(lease: LeaseState, binding: Binding, token: str, *, has_ended
 def handle_failure(lease: LeaseState, error: Exception) -> None:
     """Retries after a failed keep-alive or replacement, unless a rejection has ended the lease."""
     if isinstance(error, Refused) and not error.retryable and not lease.is_replaceable:
+        if error.yielded:
+            lease.begin_yield()
+            # Later keep-alives renew nothing, but still notice a revocation.
+            lease.keep_alive_in(lease.period)
+            return
+        lease.is_rejected = True
         lease.abandon(losses.rejected(error))
     lease.retry_soon()
 

@@ -126,8 +126,10 @@ def _read_batch_result(result: Mapping[str, Any]) -> KeepAliveResult | Refused:
     if result["status"] == 200:
         return KeepAliveResult.read(result)
     detail = result.get("detail", "")
-    return Refused(result["code"], result["title"], detail, retryable=result["retryable"])
+    rejection = Refused(result["code"], result["title"], detail, retryable=result["retryable"])
+    rejection.yielded = result.get("yielded", False)
+    return rejection
 
 
-def revoke_request(epoch: Epoch) -> Request:
-    return Request("DELETE", f"leases/{segment(epoch.lease)}", epoch=epoch)
+def revoke_request(epoch: Epoch, headers: Mapping[str, str] = {}) -> Request:
+    return Request("DELETE", f"leases/{segment(epoch.lease)}", None, headers, epoch)

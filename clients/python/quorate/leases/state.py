@@ -2,12 +2,14 @@
 
 The application's threads and the renewer's threads share this state. Nothing here sends a request.
 
-A holder learns from `lost` that it has to stop permanently. There are three kinds of reasons:
+A holder learns from `lost` that it has to stop permanently. There are four kinds of reasons:
 
 - The lease was *abandoned*: it has expired, a server has rejected it, a required entry is gone, or
   the holder has closed it. The keep-alives stop.
 - The lease was *interrupted*, usually by `Client.close`. The keep-alives continue, so that nobody
   else gets the entries before the work under the lease has ended.
+- The holder was asked to *yield*. No server renews the lease again, but its entries and writes hold
+  until the deadline, at which the lease is abandoned like any other.
 - This process was forked from the one that holds the lease.
 
 A *replaceable* lease is not abandoned when it expires. The client creates a new lease in its place,
@@ -18,6 +20,7 @@ leases that were replaced are its *former* leases.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random
 import threading
@@ -51,7 +54,7 @@ WAIT_MAX = 1.0
 #: Maximum number of former lease ids to remember. Older leases expired long ago.
 FORMER_MAX = 1000
 
-#: Receives the reason once a lease is abandoned. It may run under `lock`, so it must not block.
+#: Receives the reason why a holder has to stop. It may run under `lock`, so it must not block.
 Listener = Callable[[LeaseLost], object]
 
 
@@ -117,7 +120,16 @@ class LeaseState:
         self.is_expiry_logged = False
         #: True if nothing is left to revoke.
         self.is_revoked = False
+        #: True if a server has permanently rejected a keep-alive.
+        self.is_rejected = False
+        #: The time at which the holder began to close the lease.
+        self.closed_at = math.inf
         self._listeners: list[Listener] = []
+
+        #: Set once the holder was asked to yield.
+        self._yield: LeaseLost | None = None
+        #: The listeners for a yield or a loss, whichever comes first.
+        self._early_listeners: list[Listener] = []
 
         #: The reason why the lease was interrupted.
         self._interruption: LeaseLost | None = None
@@ -130,10 +142,23 @@ class LeaseState:
 
     def lost(self) -> LeaseLost | None:
         """Returns why the holder has to stop permanently. Abandons the lease if it has expired."""
+        return self.write_error() or self._yield
+
+    def write_error(self) -> LeaseLost | None:
+        """Like `lost`, but a holder that yields may still write its last checkpoint."""
         if self.is_foreign():
             return losses.foreign()
         self.abandon_if_expired()
         return self.loss or self._interruption
+
+    def is_owned(self) -> bool:
+        """Returns true while nobody else can have the entries, even if the holder has to stop."""
+        is_in_time = now() < self.validity.confirmed_until
+        return is_in_time and not self.is_foreign() and not self.loss
+
+    def was_overdue(self, at: float) -> bool:
+        """Returns true if the lease could not be renewed in time, as of the time `at`."""
+        return self.is_rejected or at >= self.validity.until
 
     def remaining(self) -> float:
         """Returns the seconds for which the holder may work without another keep-alive."""
@@ -176,6 +201,8 @@ class LeaseState:
         # A second call repeats these steps, because a signal may have interrupted the first call.
         with self.lock:
             is_first = not self.loss
+            if losses.is_closed(reason):
+                self.closed_at = min(self.closed_at, now())
             reason = self.loss = self.loss or reason
             self.changed.notify_all()
         self.renewer.remove(self)
@@ -184,19 +211,35 @@ class LeaseState:
             names_its_entry = reason.code in ("name_lost", "member_lost")
             log(logging.WARNING, str(reason) if names_its_entry else f"{self.subject()}: {reason}")
 
-        while listener := self._take_listener():
+        self._notify(self._early_listeners, reason)
+        self._notify(self._listeners, reason)
+
+    def begin_yield(self) -> None:
+        """Asks the work under the lease to stop before the deadline."""
+        with self.lock:
+            if self.loss or self._yield:
+                return
+            reason = self._yield = losses.yielded()
+            self.changed.notify_all()
+
+        log(logging.WARNING, f"{self.subject()}: {reason}")
+        self._notify(self._early_listeners, reason)
+
+    def _notify(self, listeners: list[Listener], reason: LeaseLost) -> None:
+        while True:
+            with self.lock:
+                if not listeners:
+                    return
+                listener = listeners.pop()
             listener(reason)
 
-    def _take_listener(self) -> Listener | None:
-        with self.lock:
-            return self._listeners.pop() if self._listeners else None
-
-    def listen(self, listener: Listener) -> None:
-        """Calls `listener` when the lease is lost or closed, or now if it already is."""
+    def listen(self, listener: Listener, *, is_early: bool = False) -> None:
+        """Calls `listener` when the lease is lost or closed, or now if it already is. With
+        `is_early`, a yield also calls it. It is called only once."""
         if not self.is_foreign():
             with self.lock:
-                if not self.loss:
-                    self._listeners.append(listener)
+                if not self.loss and not (is_early and self._yield):
+                    (self._early_listeners if is_early else self._listeners).append(listener)
                     return
         listener(self.lost() or losses.closed())
 

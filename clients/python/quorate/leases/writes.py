@@ -45,15 +45,11 @@ def bind(
     error is `queued`. The lease then keeps its place, and may get the name at any time, so the
     caller has to either repeat the call or close the lease.
     """
-    headers = {}
-    if wait is not None:
-        wait = max(min(wait, timeout - QUEUE_RESERVE), 0)
-        headers[WAIT_HEADER] = str(math.ceil(1000 * wait))
-        timeout -= wait
+    headers, timeout = ({}, timeout) if wait is None else split_timeout(timeout, wait)
     deadline = time.monotonic() + min(timeout, lease.client.timeout)
 
     # A forked process must not take the lease's lock.
-    if lost := lease.lost():
+    if lost := lease.write_error():
         raise lost
 
     # A repair must not mistake this write for outdated metadata or a stray grant (protocol H11).
@@ -63,10 +59,17 @@ def bind(
         ending.finish_deleting(lease, path, deadline)
 
         lease_id, entry = _put_under_live_lease(lease, path, body, headers, deadline)
-        _record(lease, lease_id, Binding(path, body, entry, is_required=required))
+        record(lease, lease_id, Binding(path, body, entry, is_required=required))
         return entry
     finally:
         lease.end_write(path)
+
+
+def split_timeout(timeout: float, wait: float) -> tuple[dict[str, str], float]:
+    """Returns the headers of a request that may wait in a queue, and the timeout that is left for
+    the rest of the request."""
+    wait = max(min(wait, timeout - QUEUE_RESERVE), 0)
+    return {WAIT_HEADER: str(math.ceil(1000 * wait))}, timeout - wait
 
 
 def _put_under_live_lease(
@@ -90,14 +93,14 @@ def _put_under_live_lease(
 
 def _wait_until_alive(lease: LeaseState, deadline: float) -> str:
     """Waits for a live lease and returns its id, or raises `LeaseLost`."""
-    while not lease.lost():
+    while not lease.write_error():
         with lease.lock:
             if lease.is_alive():
                 return lease.id
             if time.monotonic() >= deadline:
                 break
             lease.changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
-    raise lease.lost() or losses.expired()
+    raise lease.write_error() or losses.expired()
 
 
 def put(
@@ -134,7 +137,7 @@ def put(
                 raise
 
 
-def _record(lease: LeaseState, lease_id: str, written: Binding) -> None:
+def record(lease: LeaseState, lease_id: str, written: Binding) -> None:
     """Adds an acknowledged write to the lease's bindings, or merges it into the existing one."""
     with lease.lock:
         known = lease.bindings.get(written.path)

@@ -77,6 +77,10 @@ class Request(NamedTuple):
             # The client's other commands are deletions with a fencing token.
             return not any("register" in command for command in self.body["commands"])
 
+        # A waiter's lease has only one place, and is never used again once it has left.
+        if self.path.startswith("semaphores/"):
+            return True
+
         query = parse_qs(self.path.partition("?")[2]) if "?" in self.path else {}
         if self.method == "DELETE":
             # Neither a fencing token nor the id of a holder's lease is ever used again.

@@ -16,7 +16,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..entries import Entry
 from ..errors import Denied, Error, GuardFailed, NoAnswer, NotApplied, OutcomeUnknown, Refused
@@ -112,6 +112,11 @@ class Reply(Generic[T]):
         return self.result
 
 
+def read_deletion(body: Mapping[str, Any]) -> bool:
+    """Parses the response to a deletion. Returns false if the entry was already gone."""
+    return bool(body["ended"] == "now")
+
+
 def error_from_response(request: Request, response: Response, endpoint: str) -> Error:
     """Converts an error response to an exception."""
     # A server or a proxy sends these statuses before it knows the API, and so without JSON.
@@ -154,6 +159,8 @@ def error_from_response(request: Request, response: Response, endpoint: str) -> 
         if rejection.command is not None:
             rejection.detail += f" (command {rejection.command} of the transaction)"
             rejection.detail = rejection.detail.lstrip()
+        rejection.yielded = body.get("yielded", False)
+        rejection.ahead = body.get("ahead", 0)
         rejection.current = current
         rejection.position = position
         return rejection

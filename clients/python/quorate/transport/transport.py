@@ -22,7 +22,6 @@ from ..runtime.steps import NoTurn, Race, Steps, Turn, run, sleep
 from .connection import TransportError
 from .endpoint import Endpoint
 from .endpoints import Endpoints
-from .epoch import Epoch
 from .failover import Attempts
 from .hedge import Finished, Hedge
 from .request import Request
@@ -35,6 +34,7 @@ from .response import (
     Reply,
     error_from_response,
     error_without_response,
+    read_deletion,
 )
 
 T = TypeVar("T")
@@ -129,18 +129,13 @@ class Transport:
                 return None
             raise
 
-    def end(
-        self, path: str, token: Token, timeout: float | None = None, epoch: Epoch | None = None
-    ) -> bool:
+    def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
         """Deletes the entry at a path. Returns false if it was already gone."""
-        return run(self.end_steps(path, token, timeout, epoch))
+        return run(self.end_steps(path, token, timeout))
 
-    def end_steps(
-        self, path: str, token: Token, timeout: float | None = None, epoch: Epoch | None = None
-    ) -> Steps[bool]:
-        request = Request("DELETE", f"{path}?token={token}", epoch=epoch)
-        reply = yield from self.call_steps(request, lambda body: body["ended"], timeout)
-        return bool(reply.get() == "now")
+    def end_steps(self, path: str, token: Token, timeout: float | None = None) -> Steps[bool]:
+        request = Request("DELETE", f"{path}?token={token}")
+        return (yield from self.call_steps(request, read_deletion, timeout)).get()
 
     def is_transient(self, error: Error) -> bool:
         """Returns true if a later attempt may succeed, if necessary with a new lease."""
@@ -150,7 +145,7 @@ class Transport:
             return False
         if error.retryable or error.outcome == "unknown":
             return True
-        return error.code in (*LEASE_GONE, "name_lost", "member_lost")
+        return error.code in (*LEASE_GONE, "lease_yielded", "name_lost", "member_lost")
 
     def _send_with_failover(
         self, request: Request, read: Callable[[Any], T], deadline: float

@@ -62,6 +62,8 @@ class Claim:
             self._end()
             return
 
+        # A yield starts the handler's grace period, and a loss ends it.
+        leader._state.listen(lambda _: self._stop_and_wake(), is_early=True)
         leader._state.listen(lambda _: self._stop_and_wake())
         self.leader = leader
         worker.report_success()

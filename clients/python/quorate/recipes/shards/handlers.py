@@ -39,7 +39,7 @@ is_in_handler = contextvars.ContextVar("is_in_handler", default=False)
 class Shard:
     """A shard that this worker owns. Its handler has to return once `valid` is false.
 
-    To test a handler without a server, pass it `Shard(index, token)`, and call `stop`.
+    To test a handler without a server, pass it `quorate.testing.shard()`.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Shard:
     @property
     def owned(self) -> bool:
         """Stays true during an orderly handover, so that the handler can still save its state."""
-        return self._lease is None or self._lease.valid
+        return self._lease is None or self._lease.owned
 
     def sleep(self, seconds: float | None = None) -> bool:
         """Sleeps for this long, but only until the handler has to stop. Returns `valid`."""
