@@ -79,6 +79,7 @@ class ClusterRejectionTest(ClusterTest):
         rejecting = self.closing(Server(UNAUTHORIZED))
         client = self.client(urls=[proxy.url, rejecting.url])
         permit = self.closing(client.semaphore(self.name, 2, ttl=SOON).acquire(SOON))
+        # The permit's watch may or may not be open by now.
         proxy.accepts = False
         proxy.disconnect()
 

@@ -1,14 +1,15 @@
 """A semaphore grants at most its limit, in the order of arrival."""
 
 import asyncio
+import logging
 from unittest import mock
 
 import quorate
+from quorate.encoding import segment
 from quorate.recipes import admission
-from quorate.recipes.semaphore import _Place
-from quorate.watches.local_copy import LocalCopy
 
 from .servers import SOON, TTL, ClusterTest, in_thread
+from .test_late_writes import Relay, fails
 
 
 class SemaphoreTest(ClusterTest):
@@ -73,7 +74,7 @@ class SemaphoreTest(ClusterTest):
         asyncio.run(main())
         self.assertEqual((served, admission._queues), ([1, 3, 4], {}))
 
-    def test_a_waiter_that_times_out_does_not_log_that_it_queues_again(self):
+    def test_a_waiter_that_times_out_does_not_log_that_it_keeps_trying(self):
         proxy = self.proxies()[0]
         proxy.freeze()
         semaphore = self.client(urls=[proxy.url]).semaphore(self.name, 1)
@@ -81,26 +82,40 @@ class SemaphoreTest(ClusterTest):
             self.assertRaises(TimeoutError, semaphore.acquire, 0.1)
         log.assert_not_called()
 
-    def test_a_waiter_never_lists_the_queue_and_wakes_up_only_for_its_turn(self):
-        with mock.patch.object(LocalCopy, "_listing", side_effect=AssertionError):
-            holder = self.semaphore(1).acquire(SOON)
-            waiter = self.enqueue(self.semaphore(1))
-            holder.close()
-            waiter.result(SOON).close()
+    def test_a_waiter_watches_nothing_and_keeps_its_place_after_a_broken_connection(self):
+        for limit in [1, 2]:
+            self.name += "x"
+            holders = [self.closing(self.semaphore(limit).acquire(SOON)) for _ in range(limit)]
+            relay = self.closing(Relay(self.urls[0]))
+            relay.hold_next("PUT /v1/cp/semaphores/" + segment(self.name) + "?token=")
+            first = self.enqueue(self.client(urls=[relay.url]).semaphore(self.name, limit, ttl=600))
+            second = self.enqueue(self.semaphore(limit))
+            self.until("it has asked again", lambda relay=relay: 1 in relay.epochs("PUT"))
+            others = [text.partition("?")[0] for text in relay.requests if "PUT" not in text]
+            self.assertEqual([it for it in others if "keepalive" not in it], ["POST /v1/cp/leases"])
 
-        def member(token):
-            return quorate.Entry("", "", "g", str(token), {"limit": 2}, None, token, "")
+            holders[0].close()
+            with first.result(SOON):
+                self.assertFalse(second.done())
+            second.result(SOON).close()
 
-        place = _Place(member(100), 2)
-        wakeups = []
-        joins = [(None, member(token)) for token in range(110)]
-        for old, new in joins + [(member(token), None) for token in range(100)]:
-            place.replace(old, new)
-            place.settle()
-            if place.changed.is_set():
-                wakeups.append(((old or new).token, place.obstacle))
-            place.changed.clear()
-        self.assertEqual(wakeups, [(100, "all permits are taken"), (98, None)])
+    def test_an_older_server_is_an_error_that_asks_for_an_upgrade(self):
+        relay = self.closing(Relay(self.urls[0]))
+        relay.hold_next("PUT", fails(404, "no_such_route", "not_applied", retryable=False))
+        semaphore = self.client(urls=[relay.url]).semaphore(self.name, 2)
+        self.assertRaisesRegex(quorate.NotApplied, "Upgrade the servers", semaphore.acquire, SOON)
+
+    @mock.patch("quorate.recipes.semaphore.LOG_DELAY", 0)
+    def test_only_unusual_waiting_is_a_warning(self):
+        with self.semaphore(1).permit(), mock.patch("quorate.recipes.semaphore.log") as log:
+            first = self.enqueue(self.semaphore(1))
+            self.until("the first has logged", lambda: log.call_count == 1)
+            second = self.enqueue(self.semaphore(9))
+            self.until("the second has logged", lambda: log.call_count == 2)
+            levels = [call.args[0] for call in log.call_args_list]
+        first.result(SOON).close()
+        second.result(SOON).close()
+        self.assertEqual(levels, [logging.INFO, logging.WARNING])
 
     def test_recipes_reject_invalid_names(self):
         for recipe in [self.client().semaphore, self.client().shards]:
@@ -127,7 +142,7 @@ class SemaphoreTest(ClusterTest):
     def test_a_limit_of_one_and_a_plain_lock_exclude_each_other(self):
         election = self.client().election(self.name, "plain")
         with election:
-            self.assertRaisesRegex(TimeoutError, "'plain' has", self.semaphore(1).acquire, 0)
+            self.assertRaisesRegex(TimeoutError, "a lock has", self.semaphore(1).acquire, 0)
         with self.semaphore(1).permit(SOON) as permit:
             self.assertEqual(permit.token, self.client().whereis(self.name).token)
             self.assertRaises(quorate.Refused, election.try_now)
@@ -140,7 +155,7 @@ class SemaphoreTest(ClusterTest):
 
     def test_a_removed_waiter_queues_again_and_a_removed_holder_does_not(self):
         with self.assertRaisesRegex(quorate.LeaseLost, "was removed"):
-            with self.semaphore(1).permit() as permit:
+            with self.semaphore(1, TTL).permit() as permit:
                 waiter = self.enqueue(self.semaphore(1, TTL))
                 holding, waiting = self.queue()
                 self.remove(waiting)
@@ -152,7 +167,7 @@ class SemaphoreTest(ClusterTest):
         self.assertEqual(self.queue(), [])
 
     def test_a_cancelled_task_leaves_the_queue_and_a_loss_cancels_the_holder(self):
-        semaphore = self.semaphore(1)
+        semaphore = self.semaphore(1, TTL)
 
         async def wait():
             async with semaphore.permit():

@@ -1,7 +1,7 @@
 """Limits how many threads or tasks of this process try to acquire something at a time.
 
-Thousands of tasks may wait for the same semaphore. Only the first few of them need to queue in the
-registry, and the others wait in a local FIFO queue, where they cost the servers nothing.
+Thousands of tasks may wait for the same semaphore. A waiter in the registry needs a thread, a
+connection and a lease, so only the first few queue there. The others wait in a local FIFO queue.
 """
 
 from __future__ import annotations

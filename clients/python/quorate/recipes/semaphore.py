@@ -1,16 +1,13 @@
-"""A fair semaphore: the members of a group, in the order of their fencing tokens (protocol H5).
+"""A fair semaphore, whose queue the servers keep (protocol H5).
 
-A waiter joins the group `NAME/waiters` with a lease of its own, and follows the group in a view. It
-has a permit once fewer than `limit` members are ahead of it. A view that contains the waiter's own
-join also contains every earlier member that is still alive, and later members get greater tokens.
-So a stale view can only delay a permit.
+A waiter creates a lease, and asks for a permit until a server grants it. The server joins the group
+`NAME/waiters` under that lease, so closing the lease both leaves the queue and releases the permit.
 
-- Waiters may disagree about the limit. Each announces its own, and obeys the smallest limit among
-  itself and the members ahead of it.
-- With a limit of 1, the holder also registers the name `NAME`, so that it excludes the holders of
-  an election or a plain lock with that name. With a greater limit, such a holder is an error.
+With a limit of 1, the holder also gets the name `NAME`, so that it excludes the holders of an
+election or a plain lock with that name. With a greater limit, such a holder is an error, so each
+holder watches the name.
 
-Before it joins the group, a waiter needs a `Slot` in a queue within this process.
+Before it asks a server, a waiter needs a `Slot` in a queue within this process.
 """
 
 from __future__ import annotations
@@ -19,39 +16,40 @@ import contextlib
 import logging
 import math
 import random
-import secrets
 import threading
 import time
-from collections import Counter
-from typing import Callable, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Callable, NamedTuple
 
 from ..aio import Block, Signal, Stop
-from ..entries import Entry, Guard, check_recipe_name, name_path
-from ..errors import Error, Incompatible, LeaseLost
+from ..encoding import segment
+from ..entries import Entry, Guard, check_recipe_name, entry_path
+from ..errors import Error, Incompatible, LeaseLost, NotApplied, Refused
 from ..leases import losses, writes
+from ..leases.bindings import Binding
 from ..leases.block import LeaseBlock, acquire_or_release
 from ..leases.lease import Lease
 from ..runtime.background import log
 from ..session import Session
-from ..watches.local_copy import LocalCopy
+from ..transport.request import Request
 from ..watches.view import View
 from .admission import AcquisitionPool, Slot
 
-#: The seconds after which a waiter checks its lease again, or retries a failed request.
+#: The seconds after which a waiter retries a failed request.
 RETRY_PERIOD = 0.25
 #: A waiter logs the reason after it has waited for this many seconds.
 LOG_DELAY = 1.0
 #: Maximum time that a failed acquisition spends on leaving the queue, in seconds.
 LEAVE_TIMEOUT = 1.0
-#: A client has at most `limit` plus this many waiters in the shared queue. Each of them has a lease
-#: and a thread, and every other client hears of its join.
+#: A client has at most `limit` plus this many waiters in the shared queue. Each has a lease,
+#: a thread and a connection.
 EXTRA_WAITERS = 16
 
 # Reasons for waiting, as they appear in errors and in the log.
 NO_SLOT = "earlier waiters of this client are still in the queue"
 NOT_JOINED = "the waiter has not joined the queue yet"
-NOT_LISTED = "the registry has not listed this waiter yet"
-SMALLER_LIMIT = "an earlier holder or waiter has a smaller limit"
+ALL_TAKEN = "all permits are taken"
+HELD_BACK = "an earlier holder or waiter has a smaller limit, or a lock has the name"
 
 
 class Permit(Lease):
@@ -116,57 +114,12 @@ class _PermitBlock(LeaseBlock[Permit]):
         await self._new_waiter(block.stop).start(block)
 
 
-class _Place:
-    """What a view shows of one waiter's place in the queue. A change takes constant time, and wakes
-    the waiter up only if its `obstacle` has changed."""
-
-    def __init__(self, own: Entry, limit: int) -> None:
-        #: The reason why the waiter has to wait, a plain lock that makes it fail, or None.
-        self.obstacle: str | Entry | None = NOT_LISTED
-        self.changed = threading.Event()
-
-        self._own = own
-        self._limit = limit
-        self._is_listed = False
-        self._lock: Entry | None = None
-        #: The number of members ahead of the waiter, in total and for each of their limits.
-        self._ahead = 0
-        self._limits: Counter[int] = Counter()
-
-    def replace(self, old: Entry | None, new: Entry | None) -> None:
-        for entry, step in [(old, -1), (new, 1)]:
-            if not entry:
-                continue
-            if entry.name:
-                self._lock = new
-            elif entry.member == self._own.member:
-                self._is_listed = bool(new and new.token == self._own.token)
-            elif int(entry.token) < int(self._own.token):
-                self._ahead += step
-                self._limits[_limit(entry)] += step
-
-    def settle(self) -> None:
-        previous, self.obstacle = self.obstacle, self._find_obstacle()
-        if self.obstacle != previous:
-            self.changed.set()
-
-    def _find_obstacle(self) -> str | Entry | None:
-        # Only a view that lists this waiter is sure to list all earlier members.
-        if not self._is_listed:
-            return NOT_LISTED
-
-        # Only the view of a greater limit shows the name. A holder with a limit of 1 marks it.
-        lock = self._lock
-        if lock and (lock.meta_omitted or lock.meta.get("limit") != 1):
-            return lock
-
-        if self._ahead >= self._limit:
-            return "all permits are taken"
-        if any(self._ahead >= limit for limit in +self._limits):
-            return SMALLER_LIMIT
-        if lock:
-            return f"{lock.owner!r} has the name"
-        return None
+def _read_permit(body: Mapping[str, Any]) -> tuple[int, list[Entry]]:
+    """Returns the fencing token of a permit, and the entries of its lease."""
+    if body["permit"] is not True:
+        raise ValueError("the response is not a permit")
+    entries = [body["place"], body["name"]] if body["name"] else [body["place"]]
+    return int(body["token"]), list(map(Entry.read, entries))
 
 
 class _Waiter:
@@ -186,12 +139,20 @@ class _Waiter:
         timeout = client.timeout if self._is_one_attempt else timeout
         self._deadline = self._began + (math.inf if timeout is None else timeout)
 
+        #: The lease, from its creation until it is closed or has the permit.
+        self._queued: Permit | None = None
         #: The last message that was logged, which is not logged again.
         self._logged = ""
-        self._has_logged_limit = False
+
+    def close(self) -> None:
+        """Leaves both queues. Revoking the lease also ends a request that waits at a server."""
+        self._slot.close()
+        if permit := self._queued:
+            permit._close_later(lambda: None)
 
     def acquire(self) -> Permit:
-        with contextlib.closing(self._stop.closes(self._slot)):
+        self._stop.closes(self)
+        with contextlib.closing(self._slot):
             self._slot.enter()
             self._wait_for_slot()
             return self._queue_with_retries()
@@ -205,7 +166,8 @@ class _Waiter:
             with contextlib.closing(self._slot):
                 return self._queue_with_retries()
 
-        self._stop.closes(self._slot).enter()
+        self._stop.closes(self)
+        self._slot.enter()
         while not self._slot.admitted.is_set():
             self._check_deadline(NO_SLOT)
             await self._slot.admitted.wait_async(min(self._time_left(), threading.TIMEOUT_MAX))
@@ -234,110 +196,84 @@ class _Waiter:
                 self._client._check_open()
                 if not self._client.is_transient(error):
                     raise
-
-                self._pool.detach()
-                if not self._is_one_attempt:
-                    self._stop.wait(min(RETRY_PERIOD * random.uniform(0.5, 1), self._time_left()))
-                self._check_deadline(str(error))
-                self._log(f"queues again: {error}")
+                self._pause_after(error)
 
     def _queue(self) -> Permit:
         """Joins the back of the queue with a new lease, and waits for its turn."""
         semaphore = self._semaphore
-        group = _queue_group(semaphore)
-        member = f"{semaphore.owner}/{secrets.token_hex(8)}"
         permit = Permit(self._client, semaphore.ttl, self._time_left(), self._stop)
 
         try:
-            copy = self._client._shared(_SharedViews).open(self._client, semaphore, permit)
-            # The view connects while the join is in flight.
-            copy.check()
-            meta = {"limit": semaphore.limit}
-            own = permit.join(group, member, meta=meta, required=True, timeout=self._time_left())
-            self._wait_for_turn(permit, own, copy)
-            self._monitor(permit, own, copy)
+            self._queued = permit
+            permit.token, entries = self._wait_for_turn(permit)
+            for entry in entries:
+                body = {"owner": entry.owner} if entry.name else {}
+                binding = Binding(
+                    entry_path(entry), {**body, "meta": entry.meta}, entry, is_required=True
+                )
+                writes.record(permit._state, permit.id, binding)
+            if semaphore.limit > 1:
+                self._client._shared(_NameViews).monitor(self._client, semaphore, permit)
             permit.check()
         except BaseException:
             # A member that stays in the queue would hold up the waiters behind it.
             permit.close(min(self._time_left(), LEAVE_TIMEOUT))
             self._stop.lease = None
             raise
+        finally:
+            self._queued = None
         return permit
 
-    def _wait_for_turn(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
-        """Waits until the permit is granted, and gives it its fencing token."""
-        limit = self._semaphore.limit
-        place = _Place(own, limit)
-        permit._state.listen(lambda _: place.changed.set())
+    def _wait_for_turn(self, permit: Permit) -> tuple[int, list[Entry]]:
+        """Repeats the request for a permit. Raises an error if the lease has lost its place."""
+        semaphore = self._semaphore
+        path = f"semaphores/{segment(semaphore.name)}"
+        body = {"owner": semaphore.owner, "limit": semaphore.limit, "lease": permit.id}
+        epoch = permit._state.epochs[permit.id]
 
-        wait = None if self._is_one_attempt else 0.0
-        try:
-            copy.observe(place)
-            while True:
-                has_changed = place.changed.wait(min(RETRY_PERIOD, self._time_left()))
-                place.changed.clear()
-                self._client._check_open()
-                copy.check()
-                permit.check()
+        # The first request does not wait, because it may be running in a thread of the pool.
+        query = ""
+        wait = 0.0
+        while True:
+            permit.check()
+            headers, timeout = writes.split_timeout(self._time_left(), wait)
+            try:
+                return self._client.call(
+                    Request("PUT", path + query, body, headers, epoch), _read_permit, timeout
+                )
+            except Error as raised:
+                error = raised
 
-                reason = place.obstacle
-                if isinstance(reason, Entry):
-                    raise Incompatible("name_taken", _used_as_lock(reason))
-                if not reason and limit == 1:
-                    reason = self._take_name(permit, own, place, wait)
-                    wait = RETRY_PERIOD
-                elif not reason:
-                    permit.token = int(own.token)
-                if not reason:
-                    return
-                self._check_deadline(reason, has_tried=reason != NOT_LISTED)
+            self._client._check_open()
+            if isinstance(error, Refused) and error.code == "queued" and error.current:
+                # With the fencing token of its place, a waiter that was removed never joins again.
+                query = f"?token={error.current.token}"
+                wait = writes.QUEUE_WAIT_MAX
+                self._keep_waiting(ALL_TAKEN if error.ahead >= semaphore.limit else HELD_BACK)
+            elif error.retryable and self._client.is_transient(error):
+                # The lease keeps its place during an outage.
+                self._pause_after(error)
+            else:
+                raise _explain(error, semaphore)
 
-                # Keep the pool's thread only while waiting for the view to list the join.
-                if reason != NOT_LISTED or not has_changed:
-                    self._pool.detach()
-                self._log_waiting(reason)
-        finally:
-            copy.ignore(place)
+    def _keep_waiting(self, reason: str) -> None:
+        self._pool.detach()
+        left = self._time_left()
+        if left <= writes.QUEUE_RESERVE and not self._is_one_attempt:
+            self._stop.wait(left)
+        self._check_deadline(reason)
 
-    def _take_name(
-        self, permit: Permit, own: Entry, place: _Place, wait: float | None
-    ) -> str | None:
-        """Takes the last step with a limit of 1, or returns the reason why the waiter has to wait.
-        `wait` is that of `writes.bind`."""
-        path = name_path(self._semaphore.name)
-        body = {"owner": own.member, "meta": {"limit": 1}}
-        try:
-            lock = writes.bind(
-                permit._state, path, body, required=True, timeout=self._time_left(), wait=wait
-            )
-        except Error as error:
-            if not error.current and not error.retryable:
-                raise
-            if error.code == "queued" and self._time_left() > writes.QUEUE_RESERVE:
-                # The next request does the waiting.
-                place.changed.set()
-            return f"{error.current.owner!r} has the name" if error.current else str(error)
+        if time.monotonic() - self._began >= LOG_DELAY:
+            # Waiting for a permit is what a semaphore is for.
+            level = logging.INFO if reason == ALL_TAKEN else logging.WARNING
+            self._log(level, f"is waiting: {reason}")
 
-        permit.token = int(lock.token)
-        return None
-
-    def _monitor(self, permit: Permit, own: Entry, copy: LocalCopy) -> None:
-        """Checks the permit after each change of the view, for as long as it is held."""
-
-        def check() -> None:
-            error = copy.error
-            listed = copy.find(group=own.group, member=own.member)
-            lock = copy.find(name=self._semaphore.name)
-            if isinstance(error, Error):
-                permit.abandon(losses.rejected(error))
-            elif not listed or listed.token != own.token:
-                permit.abandon(losses.entry_lost(own, "was removed"))
-            elif lock:
-                permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
-
-        copy.listeners.add(check)
-        permit._state.listen(lambda _: copy.listeners.discard(check))
-        check()
+    def _pause_after(self, error: Error) -> None:
+        self._pool.detach()
+        if not self._is_one_attempt:
+            self._stop.wait(min(RETRY_PERIOD * random.uniform(0.5, 1), self._time_left()))
+        self._check_deadline(str(error))
+        self._log(logging.WARNING, f"keeps trying: {error}")
 
     def _time_left(self) -> float:
         return max(self._deadline - time.monotonic(), 0.0)
@@ -348,61 +284,64 @@ class _Waiter:
         if self._stop.wait() or not self._time_left() or (self._is_one_attempt and has_tried):
             raise TimeoutError(f"{self._semaphore!r} granted no permit in time: {reason}")
 
-    def _log_waiting(self, reason: str) -> None:
-        if time.monotonic() - self._began < LOG_DELAY:
-            return
-
-        # This reason can alternate with others while the queue moves, but is logged only once.
-        if reason == SMALLER_LIMIT:
-            if self._has_logged_limit:
-                return
-            self._has_logged_limit = True
-        self._log(f"is waiting: {reason}")
-
-    def _log(self, text: str) -> None:
+    def _log(self, level: int, text: str) -> None:
         if text != self._logged:
             self._logged = text
-            log(logging.WARNING, f"{self._semaphore!r} {text}")
+            log(level, f"{self._semaphore!r} {text}")
 
 
-class _ViewKey(NamedTuple):
-    name: str
-    ttl: float
-    shows_name: bool
+def _explain(error: Error, semaphore: Semaphore) -> Error:
+    """Returns what the rejection of a request for a permit means to its waiter."""
+    if error.code == "name_taken" and error.current:
+        return Incompatible("name_taken", _used_as_lock(error.current))
+    if error.code == "token_stale":
+        return LeaseLost("member_lost", f"The waiter was removed from {semaphore.name!r}.")
+    if error.code == "no_such_route":
+        title = "The server is too old to run a semaphore."
+        return NotApplied(
+            "outdated", title, "Upgrade the servers to 0.8.0 or later.", error.endpoint
+        )
+    return error
 
 
-class _SharedView(NamedTuple):
+class _NameView(NamedTuple):
     view: View
     users: set[Permit]
 
 
-class _SharedViews:
-    """One view for all permits of a client's semaphore, so that a permit needs no thread."""
+class _NameViews:
+    """One view of a semaphore's name for all permits of a client, so that they need no thread."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._views: dict[_ViewKey, _SharedView] = {}
+        #: The views by the name and the TTL of their semaphore.
+        self._views: dict[tuple[str, float], _NameView] = {}
 
-    def open(self, client: Session, semaphore: Semaphore, permit: Permit) -> LocalCopy:
-        """Returns a copy of the queue that stays open until the permit ends."""
-        # With a limit of 1, the first waiter queues for the name at the servers, and so needs no
-        # events of it. The candidates of an election would never leave that name free.
-        key = _ViewKey(semaphore.name, semaphore.ttl, semaphore.limit > 1)
+    def monitor(self, client: Session, semaphore: Semaphore, permit: Permit) -> None:
+        """Abandons a permit as soon as the name is registered, or can no longer be watched."""
+        key = (semaphore.name, semaphore.ttl)
         with self._lock:
             shared = self._views.get(key)
             # A view that has failed never recovers.
             if not shared or shared.view._local_copy().error:
-                filters = [("group", _queue_group(semaphore))]
-                if key.shows_name:
-                    filters.append(("name", semaphore.name))
-                shared = _SharedView(View(client, filters, grace=semaphore.ttl), set())
-                self._views[key] = shared
+                view = View(client, [("name", semaphore.name)], grace=semaphore.ttl)
+                shared = self._views[key] = _NameView(view, set())
             shared.users.add(permit)
-
         permit._state.listen(lambda _: self._leave(key, shared, permit))
-        return shared.view._local_copy()
+        copy = shared.view._local_copy()
 
-    def _leave(self, key: _ViewKey, shared: _SharedView, permit: Permit) -> None:
+        def check() -> None:
+            if isinstance(copy.error, Error):
+                permit.abandon(losses.rejected(copy.error))
+            elif lock := copy.find(semaphore.name):
+                permit.abandon(LeaseLost("name_taken", _used_as_lock(lock)))
+
+        copy.listeners.add(check)
+        permit._state.listen(lambda _: copy.listeners.discard(check))
+        copy.check()
+        check()
+
+    def _leave(self, key: tuple[str, float], shared: _NameView, permit: Permit) -> None:
         with self._lock:
             shared.users.remove(permit)
             if shared.users:
@@ -410,16 +349,6 @@ class _SharedViews:
             if self._views.get(key) is shared:
                 del self._views[key]
         shared.view.close()
-
-
-def _queue_group(semaphore: Semaphore) -> str:
-    return f"{semaphore.name}/waiters"
-
-
-def _limit(member: Entry) -> int:
-    """Returns a member's limit. An invalid limit counts as 1, which is always safe."""
-    limit = member.meta.get("limit")
-    return limit if type(limit) is int and limit >= 1 else 1
 
 
 def _used_as_lock(lock: Entry) -> str:

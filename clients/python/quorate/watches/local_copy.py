@@ -19,7 +19,7 @@ import math
 import os
 import threading
 import time
-from typing import Callable, NamedTuple, Protocol
+from typing import Callable, NamedTuple
 
 from .. import aio
 from ..entries import Change, Entry, Event, entry_path
@@ -49,17 +49,6 @@ class _Key(NamedTuple):
         return cls(entry.group, entry.member, entry.name)
 
 
-class Observer(Protocol):
-    """Follows a copy without reading all entries after each change. It is called under the copy's
-    lock, so it must not block."""
-
-    def replace(self, old: Entry | None, new: Entry | None) -> None:
-        """Records that one entry was added, changed or deleted."""
-
-    def settle(self) -> None:
-        """Is called once the replacements so far add up to a state of the registry."""
-
-
 class LocalCopy:
     """The state that a view shares with its thread. The first wait starts that thread."""
 
@@ -77,7 +66,6 @@ class LocalCopy:
         self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
 
-        self._observers: set[Observer] = set()
         self._entries: dict[_Key, Entry] = {}
         #: The sorted entries, computed only when somebody reads them.
         self._sorted: Listing | None = None
@@ -107,18 +95,6 @@ class LocalCopy:
             if self.is_closed or self.error or self._is_blocked or self._pages is not None:
                 return False
             return self._are_entries_sure and clock.now() < self._watch._current_until()
-
-    def observe(self, observer: Observer) -> None:
-        """Passes the current entries to an observer, and then every change until `ignore`."""
-        with self._lock:
-            for entry in self._entries.values():
-                observer.replace(None, entry)
-            observer.settle()
-            self._observers.add(observer)
-
-    def ignore(self, observer: Observer) -> None:
-        with self._lock:
-            self._observers.discard(observer)
 
     def wait_for_change(self, known: list[Entry] | None, timeout: float | None) -> Listing | None:
         """Waits until the entries differ from `known`, and returns them. The caller must not change
@@ -151,9 +127,9 @@ class LocalCopy:
             finally:
                 self.listeners.discard(changed.set)
 
-    def find(self, *, group: str = "", member: str = "", name: str = "") -> Entry | None:
+    def find(self, name: str) -> Entry | None:
         with self._lock:
-            return self._entries.get(_Key(group, member, name))
+            return self._entries.get(_Key("", "", name))
 
     def close(self) -> None:
         # A forked process must not shut down its parent's connection.
@@ -176,8 +152,6 @@ class LocalCopy:
                     self._is_blocked = False
                     self._apply(event)
                     self._sorted = None
-                    for observer in self._observers:
-                        observer.settle()
                 self._notify()
             self.close()
         except Exception as error:
@@ -240,13 +214,12 @@ class LocalCopy:
         # Only a sure server can show that a missing entry is really gone.
         self._are_entries_sure = self._is_server_sure
         while self._is_server_sure and self._missing:
-            self._replace(self._missing.pop(), None)
+            self._entries.pop(self._missing.pop(), None)
 
     def _apply_state(self, entries: list[Entry]) -> None:
         state = {_Key.of(entry): entry for entry in entries}
         self._missing = self._entries.keys() - state.keys()
-        for key, entry in state.items():
-            self._replace(key, entry)
+        self._entries.update(state)
         self._has_state = True
 
     def _apply_change(self, change: Change) -> None:
@@ -255,17 +228,10 @@ class LocalCopy:
 
         key = _Key.of(change.entry)
         if change.kind in STORED:
-            self._replace(key, change.entry)
+            self._entries[key] = change.entry
             self._missing.discard(key)
         elif change.data.get("reason") == "lease_expired":
             # The holder may be renewing its lease at a server that this one cannot reach.
             self._missing.add(key)
         elif change.kind in ("ended", "left"):
-            self._replace(key, None)
-
-    def _replace(self, key: _Key, new: Entry | None) -> None:
-        old = self._entries.pop(key, None)
-        if new:
-            self._entries[key] = new
-        for observer in self._observers:
-            observer.replace(old, new)
+            self._entries.pop(key, None)

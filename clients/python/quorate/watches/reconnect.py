@@ -39,9 +39,10 @@ class Reconnector:
         #: The seconds for which all servers may reject a watch that has been open. A holder's watch
         #: keeps trying for as long as its lease could.
         self._grace = grace
-        #: The time at which a unanimous rejection becomes final. It has passed for a watch that was
-        #: never open, and is None from the opening of a stream until the next such rejection.
-        self._give_up_at: float | None = -math.inf
+        #: The time at which a unanimous rejection becomes final. It is None from the opening of a
+        #: stream until the next such rejection. Before that it has passed, except for a holder,
+        #: who may already be working.
+        self._give_up_at: float | None = None if 0 < grace < math.inf else -math.inf
 
     def choose_server(self, deadline: float, is_closed: Callable[[], bool]) -> float:
         """Sets `server` for the next attempt, and returns the deadline of that attempt. Raises
