@@ -9,6 +9,7 @@ with an underscore is internal, even if other modules of the package use it.
 
 Inside the package, each of these layers imports only the ones below it:
 
+- `testing`: test doubles and a local server, which applications import as `quorate.testing`.
 - `client`: the entry point.
 - `recipes`: elections, groups, semaphores, shards and shared configuration.
 - `leases` and `watches`: holding entries, and following their changes.
