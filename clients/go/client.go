@@ -80,10 +80,11 @@ type Client struct {
 	clock   *clock
 
 	// open is cancelled by Close, and is the parent of all background work.
-	open      context.Context
-	closeOpen context.CancelCauseFunc
-	tasks     taskSet
-	heldNames heldNames
+	open        context.Context
+	closeOpen   context.CancelCauseFunc
+	tasks       taskSet
+	heldNames   heldNames
+	lockWatches lockWatches
 	// revocations has one element for each lease that is being revoked.
 	revocations chan struct{}
 

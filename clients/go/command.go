@@ -45,7 +45,7 @@ func LargeMeta(v any) Option {
 }
 
 // TTL sets how long an entry outlives its process, for a call that creates a lease of its own:
-// [Client.Lead], [Client.Campaign] or [Client.KeepJoined]. The default is 10 s.
+// [Client.Lead], [Client.Campaign], [Client.Acquire] or [Client.KeepJoined]. The default is 10 s.
 func TTL(ttl time.Duration) Option {
 	return optionFunc(func(c *Command) {
 		c.ttl = ttl
@@ -256,8 +256,8 @@ func (c *Command) mistake() error {
 	case c.verb == "":
 		return errors.New("a Command is empty: create it with a function such as RegisterCommand")
 	case c.err == nil && c.ttl != 0:
-		return errors.New("the option TTL is only for Lead, Campaign and KeepJoined of a Client: " +
-			"use one of those, or write through a lease from NewLease")
+		return errors.New("the option TTL is only for Lead, Campaign, Acquire and KeepJoined of a " +
+			"Client: use one of those, or write through a lease from NewLease")
 	}
 	return c.err
 }

@@ -3,6 +3,8 @@ package quorate
 import (
 	"context"
 	"errors"
+	"net/url"
+	"strconv"
 	"time"
 )
 
@@ -31,7 +33,8 @@ func (c *Client) Lead(
 	}
 
 	for {
-		leader, abandoned, err := c.campaign(ctx, RegisterCommand(name, owner, options...))
+		command := RegisterCommand(name, owner, options...)
+		leader, abandoned, err := c.campaign(ctx, &waiter{client: c, command: command})
 		if err != nil {
 			if abandoned != nil {
 				c.warnOfRelease(abandoned.Close(releasing))
@@ -91,19 +94,19 @@ func (h *Held) run(
 func (c *Client) Campaign(
 	ctx context.Context, name, owner string, options ...Option,
 ) (*Held, error) {
-	held, _, err := c.campaign(ctx, RegisterCommand(name, owner, options...))
+	command := RegisterCommand(name, owner, options...)
+	held, _, err := c.campaign(ctx, &waiter{client: c, command: command})
 	return held, err
 }
 
-// campaign creates leases until one of them has the name. After a failure, it returns the lease
-// whose revocation it has started, if there is one.
-func (c *Client) campaign(ctx context.Context, command Command) (*Held, *Lease, error) {
-	ttl := command.takeTTL()
-	if err := checkCampaign(&command); err != nil {
+// campaign creates leases until one of them has the name or permit. After a failure, it returns the
+// lease whose revocation it has started, if there is one.
+func (c *Client) campaign(ctx context.Context, w *waiter) (*Held, *Lease, error) {
+	ttl := w.command.takeTTL()
+	if err := checkCampaign(&w.command); err != nil {
 		return nil, nil, err
 	}
 
-	w := &waiter{client: c, command: command}
 	for {
 		l, err := c.NewLease(ctx, ttl)
 		if err != nil {
@@ -113,15 +116,19 @@ func (c *Client) campaign(ctx context.Context, command Command) (*Held, *Lease, 
 			continue
 		}
 
-		entry, err := w.wait(ctx, l)
-		if err == nil {
-			return l.hold(entry, true), nil, nil
+		granted, err := w.wait(ctx, l)
+		switch granted := granted.(type) {
+		case *Entry:
+			return l.hold(*granted, true), nil, nil
+		case *permit:
+			return l.holdPermit(w.command.fields.Name, granted), nil, nil
 		}
 
 		// The revocation ends the place in the queue, or gives the name back.
 		isLost := !l.isActive() && errors.Is(context.Cause(l.active), ErrLost)
+		isPlaceDeleted := errors.Is(err, ErrTokenStale)
 		l.revoke()
-		if !isLost || ctx.Err() != nil {
+		if !(isLost || isPlaceDeleted) || ctx.Err() != nil {
 			return nil, l, w.giveUp(ctx, err)
 		}
 	}
@@ -147,7 +154,7 @@ func (l *Lease) Campaign(
 	entry, err := w.wait(ctx, l)
 	if err == nil {
 		defer turn.finish()
-		return l.hold(entry, false), nil
+		return l.hold(*entry.(*Entry), false), nil
 	}
 
 	if w.mayHavePlace {
@@ -210,24 +217,30 @@ func (l *Lease) leaveQueue(command Command) error {
 	return l.delete(&entry, l.isOverdue())
 }
 
-// waiter is the state of one campaign.
+// waiter is the state of one campaign, for a name or for a permit.
 type waiter struct {
 	client  *Client
 	command Command
+	// limit is that of a semaphore, or 0 if the waiter wants a plain name.
+	limit int
 	// mayHavePlace is true once a request may have joined the queue, or got the name.
 	mayHavePlace bool
 	// lastReason is the last logged reason for waiting, which is not logged again.
 	lastReason error
 }
 
-// wait repeats the registration until the name is granted under a lease that is still active.
-func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
+// wait repeats its request until that succeeds under a lease that is still active. It returns an
+// *Entry or a *permit.
+func (w *waiter) wait(ctx context.Context, l *Lease) (any, error) {
 	ctx, cancel := cancelledWith(ctx, l.active)
 	defer cancel()
 
 	command := w.command
 	command.fields.Lease = l.ID()
 	r := command.request()
+	if w.limit > 0 {
+		r = permitRequest(&command, w.limit)
+	}
 	r.lease = &l.epochs
 	r.wait = queueWait
 	r.resend = resendInTurn
@@ -248,33 +261,44 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (Entry, error) {
 		w.mayHavePlace = w.mayHavePlace || err == nil || isUnknown || errors.Is(err, codeQueued)
 		switch {
 		case err == nil && l.isActive():
-			return *response.value.(*Entry), nil
+			return response.value, nil
 		case err == nil:
 			// This process was paused while it waited, or the lease was asked to yield.
 		case taken != nil && ctx.Err() != nil && l.isActive():
-			return Entry{}, stillTaken(taken, r)
+			return nil, w.stillTaken(taken, r)
 		case errors.Is(err, codeQueued):
 			taken = response
 			w.report(ErrNameTaken, err)
-		case errors.Is(err, ErrNameTaken):
+
+			// A request with the place's fencing token never joins the semaphore again (protocol H5).
+			if place := taken.failure.Current; w.limit > 0 && place != nil {
+				placed := *r
+				placed.query = "&token=" + url.QueryEscape(place.Token.text)
+				r = &placed
+			}
+		case errors.Is(err, ErrNameTaken) && w.limit == 0:
 			// The lease has too many waiters to get a place.
 			taken = response
 			w.report(ErrNameTaken, err)
 			sleep(ctx, jitter(retryPause))
 		case !w.pause(ctx, err):
-			return Entry{}, l.noteRejection(err)
+			return nil, l.noteRejection(err)
 		default:
 			taken = nil
 		}
 	}
-	return Entry{}, notSent(command.String(), context.Cause(l.active))
+	return nil, notSent(command.String(), context.Cause(l.active))
 }
 
 // stillTaken returns the error of a wait whose last response has said that the name is taken. It
 // omits the server's advice on the queue, which the client follows itself.
-func stillTaken(last *response, r *request) error {
+func (w *waiter) stillTaken(last *response, r *request) error {
 	last.failure.Code = ErrNameTaken
 	last.failure.Title = "The name is taken"
+	if w.limit > 0 {
+		last.failure.Title = "All permits are taken"
+		last.failure.Current = nil
+	}
 	last.failure.Detail = ""
 	return last.errorOf(r)
 }
@@ -296,7 +320,9 @@ func (w *waiter) report(reason, err error) {
 
 	log := w.client.log.With("name", w.command.fields.Name)
 	var taken *Error
-	if reason == ErrNameTaken && errors.As(err, &taken) && taken.Current != nil {
+	if reason == ErrNameTaken && w.limit > 0 {
+		go log.Debug("quorate: waiting for a permit")
+	} else if reason == ErrNameTaken && errors.As(err, &taken) && taken.Current != nil {
 		go log.Info("quorate: waiting for a name", "owner", taken.Current.Owner)
 	} else if reason == ErrUnavailable {
 		go log.Warn("quorate: a campaign is waiting for a server", "error", err)
@@ -311,6 +337,9 @@ func (w *waiter) giveUp(ctx context.Context, err error) error {
 	}
 
 	last.call = "campaign for " + w.command.key().String()
+	if w.limit > 0 {
+		last.call = "acquire a permit of " + strconv.Quote(w.command.fields.Name)
+	}
 	last.outcome = ErrNotApplied
 	if w.mayHavePlace {
 		last.outcome = ErrUnknownOutcome

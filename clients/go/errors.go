@@ -33,6 +33,8 @@ var (
 	// ErrMetaOmitted means that the metadata of an entry was used, although it is omitted.
 	ErrMetaOmitted = errors.New("quorate: the metadata of the entry was omitted: " +
 		"look the entry up with the client's Whereis or Member")
+	// ErrHandlerStuck means that the handler of a shard has ignored its context.
+	ErrHandlerStuck = errors.New("quorate: a handler is stuck")
 	// ErrNeedsCP means that a client in the mode ap was asked for a lease.
 	ErrNeedsCP = errors.New("quorate: the Go client holds leases only in the mode cp: set Mode " +
 		"to quorate.CP, or register the service with `quorate agent`, which holds it in ap")
@@ -69,6 +71,7 @@ const (
 	codeEpochStale   Code = "epoch_stale"
 	codeLeaseExpired Code = "lease_expired"
 	codeLeaseUnknown Code = "lease_unknown"
+	codeNoSuchRoute  Code = "no_such_route"
 	codeUnknownHost  Code = "unknown_host"
 	codeWrongCluster Code = "wrong_cluster"
 	codeWrongShape   Code = "wrong_shape"

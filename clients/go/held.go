@@ -7,8 +7,8 @@ import (
 	"sync"
 )
 
-// Held is a name or a member that this process holds under a lease. Release it once its work has
-// ended, even if it was lost.
+// Held is a name, member or permit that this process holds under a lease. Release it once its work
+// has ended, even if it was lost.
 type Held struct {
 	lease *Lease
 	entry Entry
@@ -55,7 +55,8 @@ func (h *Held) Token() Token {
 // Guard returns the guard that lets a write succeed only while this grant of the name exists.
 func (h *Held) Guard() Guard {
 	if h.entry.Name == "" {
-		return Guard{err: errors.New("a member cannot guard a write: use the guard of a name")}
+		return Guard{err: errors.New("a member, or a permit with a limit above 1, cannot guard a " +
+			"write: use the guard of a name")}
 	}
 	return HasToken(h.entry.Name, h.entry.Token)
 }

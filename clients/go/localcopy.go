@@ -29,14 +29,31 @@ type LocalCopy struct {
 // LocalCopy waits until it has read the entries that match a filter, even through an outage. The
 // context applies only to this call. The copy then follows the registry until it is closed.
 func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, error) {
-	local := &LocalCopy{
+	local, hasState := c.startCopy(filter)
+	select {
+	case <-hasState:
+		if err := local.Err(); err != nil {
+			return nil, err
+		}
+		return local, nil
+	case <-ctx.Done():
+		local.Close()
+		err := local.watcher.failures.toError("watch", false).because(contextErrors(ctx)...)
+		err.isUnavailable = ctx.Err() == context.DeadlineExceeded
+		return nil, err
+	}
+}
+
+// startCopy returns an empty copy, and a channel that is closed when it has its state, or has failed.
+func (c *Client) startCopy(filter Filter) (local *LocalCopy, hasState <-chan struct{}) {
+	local = &LocalCopy{
 		watcher: c.newWatcher(filter.query()),
 		stopped: make(chan struct{}),
 		changed: make(chan struct{}),
 	}
 	local.watcher.view.isCopy = true
 	local.watcher.report = local.notify
-	hasState := local.changed
+	hasState = local.changed
 
 	var following context.Context
 	following, local.stop = context.WithCancelCause(context.Background())
@@ -51,19 +68,7 @@ func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, erro
 			c.log.Error("quorate: a local copy no longer follows the registry", "error", local.err)
 		}
 	}()
-
-	select {
-	case <-hasState:
-		if err := local.Err(); err != nil {
-			return nil, err
-		}
-		return local, nil
-	case <-ctx.Done():
-		local.Close()
-		err := local.watcher.failures.toError("watch", false).because(contextErrors(ctx)...)
-		err.isUnavailable = ctx.Err() == context.DeadlineExceeded
-		return nil, err
-	}
+	return local, hasState
 }
 
 func (local *LocalCopy) notify(Update) bool {

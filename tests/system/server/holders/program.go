@@ -7,9 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/signal"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"quorate"
@@ -27,14 +29,16 @@ var (
 
 func main() {
 	map[string]func(*quorate.Client){
-		"Election": lead,
-		"Member":   stayMember,
-		"Crowd":    joinAndLeave,
-		"Reader":   read,
-		"Lister":   list,
-		"Writer":   writeName,
-		"Updater":  update,
-		"Rewriter": rewriteAll,
+		"Election":  lead,
+		"Semaphore": holdPermits,
+		"Shards":    ownShards,
+		"Member":    stayMember,
+		"Crowd":     joinAndLeave,
+		"Reader":    read,
+		"Lister":    list,
+		"Writer":    writeName,
+		"Updater":   update,
+		"Rewriter":  rewriteAll,
 	}[os.Getenv("HOLDERS_ROLE")](newClient())
 
 	// A program that exits is started again.
@@ -68,6 +72,50 @@ func lead(client *quorate.Client) {
 		}
 		return nil
 	}, quorate.TTL(ttl)))
+}
+
+// exitAfter runs work with a context that ends at SIGTERM, and then ends the program.
+func exitAfter(client *quorate.Client, work func(running context.Context)) {
+	running, _ := signal.NotifyContext(ctx, syscall.SIGTERM)
+	work(running)
+	client.Close()
+	os.Exit(0)
+}
+
+func holdPermits(client *quorate.Client) {
+	limit := must(strconv.Atoi(os.Getenv("HOLDERS_LIMIT")))
+	steps := must(strconv.Atoi(os.Getenv("HOLDERS_STEPS")))
+	exitAfter(client, func(running context.Context) {
+		for {
+			permit, err := client.Acquire(running, name, worker, limit, quorate.TTL(ttl))
+			if err != nil && running.Err() != nil {
+				return
+			}
+			held := must(permit, err).Context()
+			for step := 0; step < steps && running.Err() == nil && held.Err() == nil; step++ {
+				record(name, permit.Token())
+				time.Sleep(20 * time.Millisecond)
+			}
+			permit.Release(ctx)
+		}
+	})
+}
+
+func ownShards(client *quorate.Client) {
+	behaviour := os.Getenv("HOLDERS_BEHAVIOUR")
+	handle := func(ctx context.Context, shard *quorate.Shard) error {
+		if behaviour == "Fails" {
+			return errors.New("the database password is wrong")
+		}
+		for ; behaviour == "Hangs" || ctx.Err() == nil; time.Sleep(50 * time.Millisecond) {
+			record(strconv.Itoa(shard.Index), shard.Token())
+		}
+		return nil
+	}
+	exitAfter(client, func(running context.Context) {
+		pool := quorate.Pool{Name: name, Shards: count, Worker: worker, TTL: ttl}
+		must(0, client.RunShards(running, pool, handle))
+	})
 }
 
 func stayMember(client *quorate.Client) {
