@@ -36,6 +36,13 @@ defmodule Quorate do
   is released. The client scans the links about once a second, so it can miss a process that was
   started just before the exit.
 
+  ## When a name is yielded
+
+  After `quorate yield`, the process gets the exit signal `{:shutdown, {:quorate, :yielded, name}}`.
+  If it traps exits, it keeps its name, its fencing token and its guard until it exits, so it can
+  save a last checkpoint. Its lease is no longer renewed, so it loses the name as described above if
+  it is still running 80% of the `:ttl` after the last renewal.
+
   ## Local reads
 
   With the option `:local_reads`, the client remembers the owners and members that it has read, and
@@ -125,7 +132,7 @@ defmodule Quorate do
 
   @typedoc """
   The owner's pid, or its string from the registry. It is a string if the owner is not a BEAM
-  process, or runs on a node that this node has never been connected to.
+  process, runs on a node that this node has never been connected to, or if the name only lingers.
   """
   @type owner :: pid | String.t()
 
@@ -140,13 +147,15 @@ defmodule Quorate do
   @typedoc """
   A registry entry: a `:name` with its `:owner`, or a `:member` of a `:group`. The `:cause` and
   `:credential` appear only in a `t:change/0`. The `:meta` is `:omitted` if a server has left it
-  out, as it does above 16 KiB. `lookup/2` always returns it.
+  out, as it does above 16 KiB. `lookup/2` always returns it. A name is `:lingering` if its lease
+  has ended, and it only stays taken for that lease's delay.
   """
   @type entry :: %{
           optional(:name | :owner | :group | :member | :credential) => String.t(),
           optional(:cause) => cause,
           meta: meta | :omitted,
           lease: String.t() | nil,
+          lingering: boolean,
           token: pos_integer | String.t(),
           revision: String.t()
         }
@@ -378,10 +387,14 @@ defmodule Quorate do
   end
 
   @doc """
-  Returns the latest grants of a name that have ended, oldest first, and its current entry. This
-  needs `cp`. The option `:timeout` is that of `lookup/2`.
+  Returns the latest grants of a name that have ended, oldest first, and its current entry, or
+  the one with which it still lingers. This needs `cp`. The option `:timeout` is that of `lookup/2`.
   """
-  @spec history(key, timeout: pos_integer) :: %{past: [past_grant], current: entry | nil}
+  @spec history(key, timeout: pos_integer) :: %{
+          past: [past_grant],
+          current: entry | nil,
+          lingering: entry | nil
+        }
   def history(key, options \\ []) do
     {config, _, name} = split(key)
     options = Keyword.validate!(options, [:timeout])

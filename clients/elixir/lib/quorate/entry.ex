@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Fence, Owner, Renewer, Response, Rows, Search, Validity}
+  alias Quorate.{Client, Clock, Fence, Owner, Release, Renewer, Response, Rows, Search, Validity}
 
   @typedoc """
   A name, one process's membership, or a `Quorate.Place`, which has only a lease. The strings are
@@ -44,6 +44,8 @@ defmodule Quorate.Entry do
 
   - `guard`, `monitor`: set by `Quorate.Renewer.Bindings`.
   - `lost`: true if the name is permanently lost.
+  - `yielded`: true if the holder was asked to yield, after which nothing renews its lease.
+  - `cause`: the reason for the release, which is decided when the release begins; see `ending/2`.
   - `records`: the ids of the conflict records to acknowledge.
   - `release_failed_at`: the time at which a release of the entry first failed.
   """
@@ -69,6 +71,8 @@ defmodule Quorate.Entry do
           guard: pid | nil,
           monitor: reference | nil,
           lost: boolean,
+          yielded: boolean,
+          cause: :release | :expiry | nil,
           records: [String.t()],
           release_failed_at: Clock.monotonic() | nil
         }
@@ -78,7 +82,8 @@ defmodule Quorate.Entry do
               [lease: nil, fence: nil, token: nil, digest: nil, renewed: nil] ++
               [former: [], former_grants: [], stand_in: nil, deferred: false, rejection: nil] ++
               [revision: nil, meta_digest: nil, writing_since: nil] ++
-              [guard: nil, monitor: nil, lost: false, records: [], release_failed_at: nil]
+              [guard: nil, monitor: nil, lost: false, yielded: false, cause: nil] ++
+              [records: [], release_failed_at: nil]
 
   # The number of former leases, and of former fencing tokens, that an entry remembers.
   @former_max 16
@@ -118,6 +123,15 @@ defmodule Quorate.Entry do
     lease = if entry.lease not in leases(kept), do: entry.lease
     %{entry | lease: lease, former: entry.former -- leases(kept)}
   end
+
+  @doc """
+  Records why the entry is released. Retries keep that cause, so a release that has begun before the
+  deadline stays an orderly one, however long it takes.
+  """
+  def ending(config, %{cause: nil} = entry),
+    do: %{entry | cause: if(expired?(config, entry), do: :expiry, else: :release)}
+
+  def ending(_config, entry), do: entry
 
   @doc "Marks the entry as missing from the registry."
   def without_token(entry),
@@ -221,13 +235,15 @@ defmodule Quorate.Entry do
       {:ok, status, %{"token" => _} = json} when status in [200, 201] ->
         {:ok, written(entry, json)}
 
-      {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
+      {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner} = current}} ->
         # Take the name over from a dead local process, so that a restart succeeds.
-        pid = Owner.parse(owner)
+        pid = Owner.of(current)
 
         if pid == nil and condition == "" and not Owner.stand_in?(owner) do
           Renewer.await_workers(config.name, entry.key)
-          put(config, entry, "token=#{encode(token)}&")
+
+          with :ok <- release_former_holder(config, entry.key, current["lease"]),
+               do: put(config, entry, "token=#{encode(current["token"])}&")
         else
           {:taken, pid}
         end
@@ -239,6 +255,19 @@ defmodule Quorate.Entry do
       other ->
         Client.failure(other)
     end
+  end
+
+  # After a yield or an expiry, a takeover would overtake the waiters, and the history would show a
+  # handover. So the former holder's release goes first.
+  defp release_former_holder(%{mode: :ap}, _key, _lease), do: :ok
+
+  defp release_former_holder(config, key, lease) do
+    former = Renewer.find_ending(config.name, key, lease)
+
+    if former && (former.yielded or former.cause == :expiry) &&
+         Release.run(config, [former]) != [],
+       do: {:error, {:unavailable, "the name's former process has not been released yet"}},
+       else: :ok
   end
 
   @doc "Returns the fields of the request that registers an entry."
@@ -253,7 +282,7 @@ defmodule Quorate.Entry do
     with {:ok, _status, _body, origin} <- response, do: Search.start(config, origin)
 
     case response do
-      {:ok, 200, %{"owner" => owner}, origin} -> {:ok, Owner.parse(owner), origin}
+      {:ok, 200, %{"owner" => _} = json, origin} -> {:ok, Owner.of(json), origin}
       {:ok, 404, %{"code" => "not_found"}, origin} -> {:ok, nil, origin}
       other -> Client.failure(other)
     end

@@ -8,6 +8,7 @@ defmodule Quorate.Guard do
   # - It sends no requests and never waits for the logger.
   # - It also stops the process's *workers*, which are its linked descendants, because they may trap
   #   exits and be busy. It does so even if the process exits on its own.
+  # - After a yield, it only signals the process, which may then work until the deadline.
   # - It exits after all the processes that it stops. Only then does the renewer release the name.
 
   alias Quorate.{Clock, Log, ProcessTree, Scanner, Validity}
@@ -17,22 +18,25 @@ defmodule Quorate.Guard do
   - `tree`: the named process, and its workers as last reported.
   - `validity`: the deadline, which only the renewer extends.
   - `scanner`: the `Quorate.Scanner` that reports the workers, and ends with the guard.
+  - `yielded`: true once the process was asked to yield.
   """
   @type t :: %__MODULE__{
           name: Quorate.name(),
           tree: ProcessTree.t(),
           validity: Validity.t(),
-          scanner: pid
+          scanner: pid,
+          yielded: boolean
         }
   @enforce_keys [:name, :tree, :validity, :scanner]
-  defstruct @enforce_keys
+  defstruct @enforce_keys ++ [yielded: false]
 
   # Timers stop while the machine is suspended, so the guard checks the clock at this interval.
   @check_interval 1_000
 
   @doc """
   Starts a guard for the calling renewer. The guard exits with `:name_lost` if it has stopped the
-  process, and with `:normal` if the process exited on its own or `dismiss/1` was called.
+  process or asked it to yield, and with `:normal` if the process exited on its own or `dismiss/1`
+  was called.
   """
   def start(config, %{pid: pid, name: name} = entry) do
     tree = %ProcessTree{pid: pid, ttl: config.ttl, renewer: self(), parent: :unknown}
@@ -45,6 +49,9 @@ defmodule Quorate.Guard do
 
   @doc "Stops the process now. `winner` is the name's new owner or `nil`, and `why` is for the log."
   def stop(guard, winner, why), do: send(guard, {:stop, winner, why})
+
+  @doc "Asks the process to stop in an orderly way, and keeps enforcing the deadline."
+  def yield(guard), do: send(guard, :yield)
 
   @doc "Stops the guard and leaves the process running, unless it is already being stopped."
   def dismiss(guard), do: send(guard, :dismiss)
@@ -67,17 +74,18 @@ defmodule Quorate.Guard do
   defp loop(%__MODULE__{tree: %{pid: pid}} = guard) do
     receive do
       {:renew, sent} -> loop(put_in(guard.validity.renewed, sent))
-      {:parent, parent} -> loop(put_in(guard.tree.parent, parent))
+      {:parent, parent} -> loop(signal_yield(put_in(guard.tree.parent, parent)))
+      :yield -> loop(begin_yield(guard))
       {:scanned, workers} -> loop(put_in(guard.tree.workers, workers))
       {:follow, workers} -> loop(add_workers(guard, workers))
       :dismiss -> :ok
       {:stop, winner, why} -> lose(guard, winner, why)
-      {:DOWN, _, _, ^pid, _} -> stop_workers(guard)
+      {:DOWN, _, _, ^pid, _} -> finish(guard)
       {:DOWN, _, _, _renewer, _} -> lose(guard, nil, "its client has stopped")
     after
       time_to_check(guard.validity) ->
         if Validity.expired?(guard.validity),
-          do: lose(guard, nil, "its lease was not renewed in time"),
+          do: lose(guard, nil, describe_deadline(guard)),
           else: loop(guard)
     end
   end
@@ -92,6 +100,25 @@ defmodule Quorate.Guard do
     put_in(guard.tree.workers, Enum.uniq(guard.tree.workers ++ workers))
   end
 
+  defp begin_yield(%{tree: %{pid: pid}, name: name} = guard) do
+    Log.write(:info, fn -> "#{inspect(pid)} is asked to yield #{inspect(name)}" end)
+
+    # The last scan may be a second old, and no link leads to the workers once the process is dead.
+    guard = add_workers(guard, ProcessTree.current_workers(guard.tree))
+    signal_yield(%{guard | yielded: true})
+  end
+
+  # A parent that announces itself after the yield has to repeat the signal.
+  defp signal_yield(guard) do
+    if guard.yielded,
+      do: ProcessTree.signal(guard.tree, {:shutdown, {:quorate, :yielded, guard.name}})
+
+    guard
+  end
+
+  defp describe_deadline(%{yielded: true}), do: "it was asked to yield, and did not stop in time"
+  defp describe_deadline(_guard), do: "its lease was not renewed in time"
+
   defp lose(%{tree: %{pid: pid}, name: name} = guard, winner, why) do
     reason = {:quorate, :name_lost, name, winner}
     ProcessTree.stop(guard.tree, reason, Validity.grace_period(guard.validity))
@@ -102,6 +129,11 @@ defmodule Quorate.Guard do
     end)
 
     exit(:name_lost)
+  end
+
+  defp finish(guard) do
+    stop_workers(guard)
+    if guard.yielded, do: exit(:name_lost)
   end
 
   # The process has exited on its own, and its workers must not outlive the name.

@@ -14,12 +14,14 @@ defmodule Quorate.Outcome do
   - `:rewritten`: the registry had another revision, so the metadata was written again.
   - `:missing`: the registry may lack the entry, so it must be registered again.
   - `:rejected`: the registry rejects the entry.
+  - `:yielded`: the holder is asked to yield. It keeps the entry until its deadline.
   - `:lost`: the name is permanently lost. `records` has the conflict records to acknowledge.
   """
   @type t ::
           {:renewed, Clock.instant()}
           | {:changed | :rewritten | :missing, Entry.t()}
           | {:rejected, Entry.t(), why :: String.t()}
+          | :yielded
           | {:lost, winner :: Quorate.owner() | nil, records :: [String.t()]}
 
   @typedoc "The renewer's next step: store an entry, store it and queue a repair, or release it."
@@ -66,6 +68,14 @@ defmodule Quorate.Outcome do
     end
 
     {:update, adopt(entry, %{new | rejection: why})}
+  end
+
+  # A place learns of the yield from its own request, or after it has become a name or a permit.
+  defp handle_fresh(entry, :yielded) when entry.guard == nil or entry.yielded, do: :ignore
+
+  defp handle_fresh(entry, :yielded) do
+    Guard.yield(entry.guard)
+    {:update, %{entry | yielded: true}}
   end
 
   defp handle_fresh(entry, {:lost, winner, records}) do

@@ -39,6 +39,10 @@ defmodule Quorate.Owner do
   """
   def parse(text), do: if(stand_in?(text), do: nil, else: parse_pid(text))
 
+  @doc "Decodes the owner of an entry. That of a lingering name is gone, and so stays a string."
+  def of(%{"lingering" => true, "owner" => text}), do: text
+  def of(%{"owner" => text}), do: parse(text)
+
   @doc "Returns whether a string has the form that `text/1` gives it."
   def encodes_pid?(text), do: String.contains?(text, "@") and text =~ format()
 

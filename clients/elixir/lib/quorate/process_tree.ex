@@ -36,10 +36,7 @@ defmodule Quorate.ProcessTree do
     pids = walk(tree, [pid | tree.workers])
     backup = kill_after_caller(pids)
 
-    if is_pid(tree.parent),
-      do: send(tree.parent, {:stop_child, pid, reason}),
-      else: Process.exit(pid, reason)
-
+    signal(tree, reason)
     deadline = await_deadline(pid, started, time)
     if tree.parent == :unknown, do: await_late_parent(pid, reason, deadline)
     survivors = Enum.reject(pids, &exits_by?(&1, deadline))
@@ -51,6 +48,13 @@ defmodule Quorate.ProcessTree do
 
     Process.exit(backup, :kill)
     killed
+  end
+
+  @doc "Sends an exit signal to the root, or asks its parent to do so."
+  def signal(%__MODULE__{pid: pid, parent: parent}, reason) do
+    if is_pid(parent),
+      do: send(parent, {:stop_child, pid, reason}),
+      else: Process.exit(pid, reason)
   end
 
   @doc "Calls `stop/3` for a child's `:shutdown` value, and logs if the time was too short."

@@ -14,7 +14,7 @@ defmodule Quorate.Record do
     present = Enum.filter(@fields, &Map.has_key?(json, Atom.to_string(&1)))
     entry = Map.new(present, &{&1, json[Atom.to_string(&1)]})
     entry = entry |> Map.replace_lazy(:cause, &cause/1) |> Map.replace(:meta, Rows.meta(json))
-    %{entry | token: token(config, entry.token)}
+    Map.merge(entry, %{token: token(config, entry.token), lingering: json["lingering"] == true})
   end
 
   # A later release of the servers may have further causes.
@@ -77,9 +77,10 @@ defmodule Quorate.Record do
   @doc "Returns `{:ok, history}`; see `Quorate.history/2`."
   def history(config, name) do
     case Client.call(config, "GET", Entry.path({:name, name}) <> "/history?") do
-      {:ok, 200, %{"past" => past, "current" => current}} ->
+      {:ok, 200, %{"past" => past, "current" => current} = json} ->
         past = Enum.map(past, &past_grant(config, &1))
-        {:ok, %{past: past, current: current && parse(config, current)}}
+        lingering = json["lingering"] && parse(config, json["lingering"])
+        {:ok, %{past: past, current: current && parse(config, current), lingering: lingering}}
 
       other ->
         Client.failure(other)
@@ -89,7 +90,8 @@ defmodule Quorate.Record do
   defp past_grant(config, json) do
     {:ok, since, _offset} = DateTime.from_iso8601(json["registered_at"])
     {:ok, until, _offset} = DateTime.from_iso8601(json["ended_at"])
-    Map.merge(parse(config, json), %{since: since, until: until, reason: json["reason"]})
+    grant = Map.delete(parse(config, json), :lingering)
+    Map.merge(grant, %{since: since, until: until, reason: json["reason"]})
   end
 
   @doc """

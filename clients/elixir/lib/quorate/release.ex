@@ -80,9 +80,9 @@ defmodule Quorate.Release do
   # Any final response ends the release, even a rejection.
   defp revoke(config, entry) do
     path = "/leases/#{Entry.encode(entry.lease)}?"
-
-    with {:ok, _status, _body} <- Client.call(config, "DELETE", path, nil, fences: [entry.fence]),
-         do: :ok
+    headers = if entry.cause == :expiry, do: ["quorate-cause: expiry"], else: []
+    options = [fences: [entry.fence], headers: headers]
+    with {:ok, _status, _body} <- Client.call(config, "DELETE", path, nil, options), do: :ok
   end
 
   defp release_in_ap(config, entries, options) do

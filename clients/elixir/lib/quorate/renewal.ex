@@ -132,6 +132,7 @@ defmodule Quorate.Renewal do
   defp evident_outcome(config, %Doubt{entry: entry, result: result}) do
     cond do
       match?(%{"status" => 200}, result) -> lost_conflict(entry, result)
+      result["yielded"] && (Entry.guarded?(entry) or Entry.place?(entry)) -> :yielded
       Entry.lost_with_lease?(config, entry) -> {:lost, nil, []}
       true -> {:missing, Entry.without_lease(entry)}
     end

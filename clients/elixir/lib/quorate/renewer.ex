@@ -81,6 +81,9 @@ defmodule Quorate.Renewer do
   @doc "Returns the entry with this key, or `nil`."
   def find(client, key), do: GenServer.call(client, {:find, key})
 
+  @doc "Returns the entry of a dead process, ready for release, if it still has this lease."
+  def find_ending(client, key, lease), do: GenServer.call(client, {:find_ending, key, lease})
+
   @doc "Like `find/2`, but keeps the client from undoing the caller's next write."
   def begin_write(client, key), do: GenServer.call(client, {:begin_write, key})
 
@@ -191,6 +194,13 @@ defmodule Quorate.Renewer do
 
   def handle_call({:find, key}, _from, state), do: {:reply, get(state, key), state}
 
+  def handle_call({:find_ending, key, lease}, _from, state) do
+    case get(state, key) do
+      %Entry{lease: ^lease} = entry -> {:reply, Entry.ending(state.config, entry), state}
+      _removed -> {:reply, Releases.find(state.releases, lease), state}
+    end
+  end
+
   def handle_call({:begin_write, key}, _from, state) do
     case get(state, key) do
       nil ->
@@ -217,7 +227,7 @@ defmodule Quorate.Renewer do
 
   def handle_call({:forget, key}, _from, state) do
     entries = Bindings.matching(state.bindings, key)
-    {:reply, entries, Enum.reduce(entries, state, &remove(&2, &1))}
+    {:reply, ending(state, entries), Enum.reduce(entries, state, &remove(&2, &1))}
   end
 
   def handle_call({:request_slot, name, count}, {pid, _tag}, state) do
@@ -293,7 +303,7 @@ defmodule Quorate.Renewer do
     Repairs.cancel(state.repairs)
 
     # Leases are no longer renewed, so stop the named processes, and only then release their names.
-    entries = Bindings.all(state.bindings)
+    entries = ending(state, Bindings.all(state.bindings))
     guards = for entry <- entries, entry.guard != nil, do: entry.guard
     Enum.each(guards, &Guard.stop(&1, nil, "its client has stopped"))
     Enum.each(guards, &ProcessTree.await_exit/1)
@@ -334,7 +344,9 @@ defmodule Quorate.Renewer do
   defp drop(state, entry), do: state |> remove(entry) |> release([entry])
 
   defp release(state, entries),
-    do: %{state | releases: Releases.add(state.releases, state.config, entries)}
+    do: %{state | releases: Releases.add(state.releases, state.config, ending(state, entries))}
+
+  defp ending(state, entries), do: Enum.map(entries, &Entry.ending(state.config, &1))
 
   defp get(state, key), do: Bindings.get(state.bindings, key)
 

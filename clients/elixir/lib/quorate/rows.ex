@@ -26,6 +26,7 @@ defmodule Quorate.Rows do
       "token" => token,
       "revision" => if(revision == "", do: token, else: revision),
       "lease" => if(lease != "", do: lease),
+      "lingering" => String.contains?(flags, "l"),
       "meta" => parse_meta!(meta)
     }
 

@@ -23,6 +23,10 @@ defmodule Quorate.Singleton do
   child's `:restart` value. If the child's start returns `:ignore`, this singleton stays idle until
   it is restarted, and leaves the name to other nodes.
 
+  After `quorate yield`, the child is stopped with `{:shutdown, {:quorate, :yielded, name}}`, and
+  keeps the name for its `:shutdown` time, or until its deadline if that comes first. The singleton
+  then waits at the back of the queue.
+
   A waiting singleton logs who owns the name, or why no server responds. In `cp`, the candidates of
   different clients get the name in the order of their arrival.
 
@@ -168,6 +172,11 @@ defmodule Quorate.Singleton do
   end
 
   # The guard leaves the signal to the parent; see `Quorate.Guard.set_parent/1`.
+  def handle_info({:stop_child, pid, {:shutdown, _yielded} = reason}, %{pid: pid} = state) do
+    stop_child(state, reason, state.spec.shutdown)
+    {:noreply, state}
+  end
+
   def handle_info({:stop_child, pid, reason}, state) do
     Process.exit(pid, reason)
     {:noreply, state}
@@ -255,14 +264,17 @@ defmodule Quorate.Singleton do
       {:quorate, kind, why} when kind in [:unavailable, :unknown] ->
         retry_after(log_unavailable(state, why), @retry_interval)
 
-      # The name was lost while the child was still starting.
-      {:quorate, :name_lost, _name, _winner} ->
-        retry_after(state, @retry_interval)
-
+      # The name may have been lost while the child was still starting.
       _other ->
-        {:stop, reason, state}
+        if gave_up_name?(reason),
+          do: retry_after(state, @retry_interval),
+          else: {:stop, reason, state}
     end
   end
+
+  defp gave_up_name?({:quorate, :name_lost, _name, _winner}), do: true
+  defp gave_up_name?({:shutdown, {:quorate, :yielded, _name}}), do: true
+  defp gave_up_name?(_reason), do: false
 
   defp retry_after(state, time) do
     if state.timer, do: Process.cancel_timer(state.timer)
@@ -277,7 +289,7 @@ defmodule Quorate.Singleton do
   defp handle_child_exit(state, reason) do
     guard_reason = if state.guard, do: await_guard(state.guard)
 
-    if guard_reason == :name_lost or match?({:quorate, :name_lost, _, _}, reason),
+    if guard_reason == :name_lost or gave_up_name?(reason),
       do: start_again(state),
       else: {:stop, reason, %{state | pid: nil}}
   end

@@ -41,7 +41,7 @@ defmodule Quorate.Feed.Topic do
   is a dead local process is omitted, because `Quorate.Owner.parse/1` returns `nil` for it.
   """
   def value(%{subject: :owner}, _config, entries),
-    do: Enum.find_value(entries, &Owner.parse(&1["owner"]))
+    do: Enum.find_value(entries, &Owner.of/1)
 
   def value(%{subject: :members}, _config, entries),
     do:

@@ -19,6 +19,10 @@ defmodule Quorate.Renewer.Releases do
   @doc "Handles the exit of the task, and starts the next one."
   def finish(releases, config), do: start(%{releases | task: nil, running: []}, config)
 
+  @doc "Returns the entry with this lease, or `nil` if it has been released."
+  def find(releases, lease),
+    do: Enum.find(releases.queued ++ releases.running, &(&1.lease == lease))
+
   @doc "Kills the task, and returns the entries that may not have been released yet."
   def cancel(releases) do
     if releases.task, do: Process.exit(releases.task, :kill)

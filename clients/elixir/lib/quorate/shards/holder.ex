@@ -32,8 +32,8 @@ defmodule Quorate.Shards.Holder do
   @check_interval 1_000
 
   @doc """
-  Claims a shard. The caller gets `{:claimed, holder, token}`, and `{:lost, holder}` after a loss.
-  The holder exits with `{:failed, reason}` if the child ends while the shard is wanted and held.
+  Claims a shard. The caller gets `{:claimed, holder, token}`, and `{:lost, holder}` after a loss
+  or a yield. The holder exits with `{:failed, reason}` if the child ends while the shard is wanted and held.
   """
   def start_link(pool, index) do
     worker = self()
@@ -73,7 +73,7 @@ defmodule Quorate.Shards.Holder do
         loop(state)
 
       {:stop, ^worker} ->
-        stop_child(state)
+        stop_child(state, :shutdown)
 
       {:EXIT, ^parent, reason} ->
         if state.phase != :stopping and held?(state), do: exit({:failed, reason})
@@ -81,8 +81,12 @@ defmodule Quorate.Shards.Holder do
       {:EXIT, _guard, {:quorate, :name_lost, _, _} = reason} ->
         lose(state, reason)
 
+      {:EXIT, _guard, {:shutdown, {:quorate, :yielded, _}} = reason} ->
+        send(worker, {:lost, self()})
+        stop_child(state, reason)
+
       {:EXIT, _, reason} when reason != :normal ->
-        stop_child(state)
+        stop_child(state, :shutdown)
 
       # `Quorate.unregister_name/1` on this node frees the name without an exit signal.
       :check ->
@@ -107,17 +111,17 @@ defmodule Quorate.Shards.Holder do
     _kind, reason -> exit({:failed, {reason, __STACKTRACE__}})
   end
 
-  defp stop_child(%{phase: :claimed}), do: :ok
-  defp stop_child(%{phase: :stopping} = state), do: loop(state)
+  defp stop_child(%{phase: :claimed}, _reason), do: :ok
+  defp stop_child(%{phase: :stopping} = state, _reason), do: loop(state)
 
   # A supervisor that hangs in `init/1` enforces no time limits on its own children.
-  defp stop_child(%{phase: :starting} = state) do
+  defp stop_child(%{phase: :starting} = state, reason) do
     shutdown = if state.shutdown == :infinity, do: Child.default_shutdown(), else: state.shutdown
-    Quorate.stop_child(state.parent, :shutdown, shutdown, name: state.name)
+    Quorate.stop_child(state.parent, reason, shutdown, name: state.name)
   end
 
-  defp stop_child(%{phase: :running} = state) do
-    Process.exit(state.parent, :shutdown)
+  defp stop_child(%{phase: :running} = state, reason) do
+    Process.exit(state.parent, reason)
     loop(%{state | phase: :stopping})
   end
 
