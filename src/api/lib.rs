@@ -98,6 +98,7 @@ pub use crate::wire::credential::{
     ListedCredentialBody, ListedTokenBody, NewTokenBody, Permissions,
 };
 pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
+pub use crate::wire::description::{DescribedLeaseBody, DescriptionBody, ParticipantBody};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
 pub use crate::wire::event::{ChangeBody, ChangesBody, HeartbeatBody, PositionBody, StateBody};
@@ -115,6 +116,7 @@ pub use crate::wire::lookup::{
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
 pub use crate::wire::outcome::{outcome_status, rejection_code};
 pub use crate::wire::read::ReceivedProblem;
+pub use crate::wire::semaphore::{PermitBody, SemaphoreBody};
 pub use crate::wire::status::{
     CODE_TABLE, Code, CodeKind, CodeRow, FailureOutcome, REDIRECT_STATUS, format_code_table,
 };
@@ -143,8 +145,8 @@ pub mod event {
 /// Response headers.
 pub mod header {
     pub use crate::wire::header::{
-        ACKS, CLUSTER_ID, EPOCH, HEARTBEATS, HIDDEN, INCARNATION, LARGE_META, MODE, NODE, PEERS,
-        RESERVED, REVISION, ROWS, STALENESS_MS, SURE, WAIT, WHOLE, parse_share,
+        ACKS, CAUSE, CLUSTER_ID, EPOCH, HEARTBEATS, HIDDEN, INCARNATION, LARGE_META, MODE, NODE,
+        PEERS, RESERVED, REVISION, ROWS, STALENESS_MS, SURE, WAIT, WHOLE, parse_share,
     };
 }
 

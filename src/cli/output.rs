@@ -224,7 +224,7 @@ pub(super) fn meta_text(meta: &Meta) -> &str {
 
 /// Prints a lease, and a page of the names and memberships that are bound to it.
 fn print_lease(status: &LeaseStatus) {
-    let LeaseInfo { lease, ttl_ms, credential } = &status.info;
+    let LeaseInfo { lease, ttl_ms, credential, .. } = &status.info;
     let creator = match credential {
         Some(credential) => format!(", created by {credential}"),
         None => String::new(),

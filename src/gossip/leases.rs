@@ -689,9 +689,5 @@ pub fn may_act(by: Option<&CredentialName>, terms: &LeaseTimer) -> bool {
 }
 
 fn describe(terms: &LeaseTimer) -> LeaseInfo {
-    LeaseInfo {
-        lease: terms.lease.clone(),
-        ttl_ms: terms.ttl_ms,
-        credential: terms.credential.clone(),
-    }
+    LeaseInfo::new(terms.lease.clone(), terms.ttl_ms, terms.credential.clone())
 }

@@ -133,6 +133,8 @@ impl MessageRouter {
         let reply = found.map_err(CommandFailure::NotApplied)?;
 
         let received = match reply.value {
+            // The owner of a name that lingers has lost it.
+            QueryResult::Entry(entry) if entry.lingering => None,
             QueryResult::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
                 let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };

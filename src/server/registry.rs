@@ -25,11 +25,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Consistency, CredentialName, Entry, FailureReason, Guard, Holder, KeepAliveReply,
-    LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner, PAGE_BYTES_MAX, Position,
-    Provenance, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Consistency, CredentialName, DescriptionBody, Entry, FailureReason, Guard, Holder,
+    KeepAliveReply, LeaseEpoch, LeaseId, Meta, Mode, Name, NameHistory, Outcome, Owner,
+    PAGE_BYTES_MAX, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, Token,
+    WatchMessage, WatchRequest,
 };
-use quorate_table::{ActionOptions, Admission, Table};
+use quorate_table::{ActionOptions, Admission, DescribedParts, Standing, Table};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -55,6 +56,27 @@ pub trait Registry: Send + Sync + 'static {
         _queued_at: Revision,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         std::future::pending().await
+    }
+
+    /// `cp`: begins to follow a place in the queue of the semaphore `name` (protocol H5). It has no
+    /// deadline, and is cancel-safe.
+    async fn watch_place(
+        &self,
+        _name: Name,
+        _place: Entry,
+    ) -> Result<Box<dyn WatchedPlace>, FailureReason> {
+        Err(FailureReason::Internal("this registry has no semaphores".to_owned()))
+    }
+
+    /// `cp`: returns once this node has been cut off from the leader for some seconds, so that it
+    /// would not learn of a waiter's turn.
+    async fn cut_off(&self) {
+        std::future::pending().await
+    }
+
+    /// `cp`: returns this node's copy of the table, which may be stale.
+    fn local_table(&self) -> Option<Table> {
+        None
     }
 
     /// Generates an id for a lease that is about to be created. A caller that knows the id in
@@ -97,6 +119,16 @@ pub trait Registry: Send + Sync + 'static {
         _options: &QueryOptions,
     ) -> Result<Reply<NameHistory>, QueryFailure> {
         Err(QueryFailure(FailureReason::Internal("this registry keeps no history".to_owned())))
+    }
+
+    /// `cp`: returns the holders, waiters and history of a name, with the details of all leases.
+    async fn describe(
+        &self,
+        _name: &Name,
+        _parts: &DescribedParts,
+        _options: &QueryOptions,
+    ) -> Result<Reply<DescriptionBody>, QueryFailure> {
+        Err(QueryFailure(FailureReason::Internal("this registry describes no name".to_owned())))
     }
 
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
@@ -158,6 +190,15 @@ pub struct QueuedName {
     pub name: Name,
     pub owner: Owner,
     pub lease: LeaseId,
+}
+
+/// A place in the queue of a semaphore, as this node sees it. Both methods are cancel-safe.
+#[async_trait]
+pub trait WatchedPlace: Send + Sync {
+    async fn standing(&self) -> Reply<Standing>;
+
+    /// Returns the standing once it is no longer [`Standing::Waiting`].
+    async fn turn(&self) -> Reply<Standing>;
 }
 
 /// Looks up names with a function that queries one state. Like a page of a list, the result ends

@@ -8,6 +8,7 @@
 use quorate_api::{
     Action, CredentialName, Guard, LeaseEpoch, LeaseTerms, NodeId, Outcome, UnixMillis,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::credentials::CredentialEdit;
 
@@ -88,9 +89,31 @@ pub struct ActionOptions {
     pub terms: Option<LeaseTerms>,
     /// True if a revoked lease leaves its entries to `Release` log commands, because it is large.
     pub defers_release: bool,
+    /// If present, a `RevokeLease` only asks the lease's holder to yield (protocol C26).
+    pub yields: Option<Yield>,
+    /// True if a revoked lease without names does not linger, or stops doing so (protocol C24).
+    pub ends_lingering: bool,
+    /// True if the sender cleans up after the deadline of its lease (protocol C23).
+    pub is_late: bool,
+    /// True if an updated entry records the command's time. Every write of version 5 has this rule.
+    pub records_time: bool,
     /// True if a join without a lease detaches a member from its lease, instead of being rejected
     /// (protocol H11). Only log entries of version 3 have this rule.
     pub detaches_member: bool,
+}
+
+/// The request that the holder of a grant give it up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Yield {
+    /// The fencing token of the grant. Nothing happens unless the lease still has it.
+    pub token: u64,
+    pub asker: Author,
+}
+
+impl ActionOptions {
+    fn needs_version_5(&self) -> bool {
+        self.records_time || self.is_late || self.ends_lingering || self.yields.is_some()
+    }
 }
 
 impl Command {
@@ -101,6 +124,11 @@ impl Command {
 
     pub fn with(self, options: ActionOptions) -> Self {
         Self { options, ..self }
+    }
+
+    /// Returns the time that an entry keeps if this command updates it.
+    pub fn recorded_time(&self) -> Option<UnixMillis> {
+        self.options.records_time.then_some(self.at)
     }
 }
 
@@ -115,7 +143,7 @@ pub enum Dependence {
 }
 
 /// The client that has sent a write.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
     /// `None` if the server needs no credentials.
     pub credential: Option<CredentialName>,
@@ -153,6 +181,7 @@ impl LogCommand {
     /// Returns the lowest cluster version at which every member applies this log command alike.
     pub fn min_version(&self) -> u16 {
         match self {
+            Self::Writes(_) if self.commands().any(|it| it.options.needs_version_5()) => 5,
             Self::Writes(_) | Self::Expire { .. } | Self::Release { .. } | Self::Credentials(_) => {
                 4
             }

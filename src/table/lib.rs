@@ -22,7 +22,7 @@ mod tests;
 
 pub use crate::command::{
     ActionOptions, Author, Command, CommandResult, Dependence, EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX,
-    LINGER_TICK_MS, LogCommand, VERSION_MAX, Write,
+    LINGER_TICK_MS, LogCommand, VERSION_MAX, Write, Yield,
 };
 pub use crate::credentials::{
     Admission, ClusterCredentials, CredentialEdit, IssuedToken, Rights, TOKEN_ID_LEN, TokenHash,
@@ -35,8 +35,9 @@ pub use crate::proposal::{
     COMMANDS_WEIGHT_MAX, LOG_COMMAND_LEN_MAX, Proposal, SMALL_COMMAND_BYTES,
 };
 pub use crate::state::{
-    Events, FIRST_REVISION_MAX, GROWTH_FACTOR_MAX, Lease, LeaseEvent, LeaseFacts, QueryScope,
-    RemovedNodes, Row, SnapshotContent, Table, Turn, entry_bytes, is_linger_timer,
+    DescribedParts, Events, FIRST_REVISION_MAX, GROWTH_FACTOR_MAX, Lease, LeaseEvent, LeaseFacts,
+    Place, Places, QueryScope, RemovedNodes, Row, SnapshotContent, Standing, Table, Turn,
+    entry_bytes, is_linger_timer, limit_of, queue_of, semaphore_of,
 };
 #[cfg(feature = "model")]
 #[doc(hidden)]

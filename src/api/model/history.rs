@@ -17,6 +17,8 @@ pub struct NameHistory {
     pub past: Vec<PastGrant>,
     /// The entry, unless the name is free or only lingers.
     pub current: Option<Entry>,
+    /// The entry, if it only [lingers](crate::LeaseTerms). The name is still taken.
+    pub lingering: Option<Entry>,
 }
 
 /// A grant of a name that has ended.
@@ -52,9 +54,9 @@ pub struct EndCause {
 pub enum EndKind {
     /// The holder gave the name up, or handed it over.
     Release,
-    /// The holder stopped renewing its lease.
+    /// The holder failed to renew its lease in time.
     Expiry,
-    /// Another client deleted the name, took it over, or revoked its lease.
+    /// Another client deleted the name, took it over, revoked its lease, or asked it to yield.
     Intervention,
 }
 

@@ -54,7 +54,7 @@ impl LeaseTerms {
     }
 }
 
-/// A summary of a live lease, as used in lists.
+/// A summary of a lease, as used in lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
     /// The id that the client or the registry chose.
@@ -63,6 +63,17 @@ pub struct LeaseInfo {
     pub ttl_ms: u64,
     /// The creator of the lease, if credentials were required.
     pub credential: Option<CredentialName>,
+    /// `cp`: true if the holder was asked to yield, so that nothing renews the lease again.
+    pub yielded: bool,
+    /// `cp`: if the lease has ended and [lingers](LeaseTerms), about how long it still does so.
+    pub lingers_ms: Option<u64>,
+}
+
+impl LeaseInfo {
+    /// Returns the summary of a lease that can be renewed.
+    pub fn new(lease: LeaseId, ttl_ms: u64, credential: Option<CredentialName>) -> Self {
+        Self { lease, ttl_ms, credential, yielded: false, lingers_ms: None }
+    }
 }
 
 /// A live lease with its entries.

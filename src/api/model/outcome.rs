@@ -96,6 +96,9 @@ pub enum Rejection {
     Aborted,
     /// The lease has [terms](crate::LeaseTerms), and would have too many entries for them.
     LeaseFull,
+    /// The lease's holder was asked to yield, so the lease takes no keep-alive and no new entry. It
+    /// keeps its entries until it is revoked or expires.
+    LeaseYielded,
 }
 
 impl Outcome {

@@ -277,6 +277,13 @@ pub struct ProblemBody<'a> {
     /// The epoch of the lease, if the write had a lower one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
+    /// True if the lease's holder was asked to yield. Stop, and then revoke the lease: it keeps its
+    /// entries until one TTL after its last keep-alive.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub yielded: bool,
+    /// The number of holders and waiters ahead in the queue of a semaphore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead: Option<u64>,
     /// The name whose guard does not hold. `current` is the entry of that name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<Cow<'a, str>>,

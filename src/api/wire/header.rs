@@ -27,12 +27,14 @@ pub const STALENESS_MS: &str = "quorate-staleness-ms";
 pub const INCARNATION: &str = "quorate-incarnation";
 /// In the request of a write under a lease: a [`LeaseEpoch`](crate::LeaseEpoch).
 pub const EPOCH: &str = "quorate-epoch";
-/// In a registration: the milliseconds for which it waits in the queue of a name that is taken.
+/// `cp`, in a write that ends a name: `expiry` says that the holder cleans up after its deadline.
+pub const CAUSE: &str = "quorate-cause";
+/// In the request for a name or a permit: the milliseconds for which it waits in the queue.
 pub const WAIT: &str = "quorate-wait";
 /// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
 /// servers reject unknown parameters.
 pub const HEARTBEATS: &str = "quorate-heartbeats";
-/// `cp`, in a query or a watch: `true` includes hidden members.
+/// `cp`, in a query or a watch: `true` includes hidden members, and leases that linger.
 pub const HIDDEN: &str = "quorate-hidden";
 /// `cp`, in a query: whether to return large metadata. By default, only lookups do.
 pub const LARGE_META: &str = "quorate-large-meta";

@@ -1,37 +1,39 @@
 //! The JSON of a name's history, and its conversion to and from the model.
 
-use std::borrow::Cow;
-
 use serde::{Deserialize, Serialize};
 
 use super::body::EntryBody;
 use super::error::DecodeError;
-use super::json::{NumberText, parse_time, time};
+use super::json::{parse_time, time};
 use crate::model::history::{EndCause, EndKind, NameHistory, PastGrant, PastReason};
 use crate::model::ident::Mode;
+use crate::model::token::Token;
 
 /// The current entry of a name, and its latest grants that had a lease.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryBody<'a> {
     /// Up to 32 grants that have ended, oldest first.
-    #[serde(borrow)]
-    pub past: Vec<PastGrantBody<'a>>,
-    /// The entry, or null if the name is free.
+    pub past: Vec<PastGrantBody>,
+    /// The entry, or null if the name is free or lingers.
     #[serde(borrow)]
     pub current: Option<EntryBody<'a>>,
+    /// The entry, if its lease has ended and lingers. The name is then still taken.
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub lingering: Option<EntryBody<'a>>,
 }
 
 /// A grant of a name that has ended.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PastGrantBody<'a> {
+pub struct PastGrantBody {
+    /// The name, in a description.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The owner that held the name.
-    #[serde(borrow)]
-    pub owner: Cow<'a, str>,
+    pub owner: String,
     /// The fencing token of the grant.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub token: NumberText<'a>,
+    pub token: String,
     /// The time of the grant, by the clock of a server.
     #[cfg_attr(feature = "openapi", schema(format = "date-time"))]
     pub registered_at: String,
@@ -43,21 +45,31 @@ pub struct PastGrantBody<'a> {
     /// The way in which the grant ended.
     pub reason: PastReason,
     /// The credential of the request that ended the grant, if there was one.
-    pub credential: Option<Cow<'a, str>>,
+    pub credential: Option<String>,
 }
 
-impl<'a> From<&'a NameHistory> for HistoryBody<'a> {
-    fn from(NameHistory { past, current }: &'a NameHistory) -> Self {
-        let body = |grant: &'a PastGrant| PastGrantBody {
-            owner: grant.owner.as_str().into(),
-            token: (&grant.token).into(),
+impl From<&PastGrant> for PastGrantBody {
+    fn from(grant: &PastGrant) -> Self {
+        Self {
+            name: None,
+            owner: grant.owner.to_string(),
+            token: grant.token.to_string(),
             registered_at: time(grant.since).to_string(),
             ended_at: time(grant.until).to_string(),
             cause: grant.cause.kind,
             reason: grant.reason,
-            credential: grant.cause.credential.as_ref().map(|name| name.as_str().into()),
-        };
-        Self { past: past.iter().map(body).collect(), current: current.as_ref().map(Into::into) }
+            credential: grant.cause.credential.as_ref().map(ToString::to_string),
+        }
+    }
+}
+
+impl<'a> From<&'a NameHistory> for HistoryBody<'a> {
+    fn from(NameHistory { past, current, lingering }: &'a NameHistory) -> Self {
+        Self {
+            past: past.iter().map(Into::into).collect(),
+            current: current.as_ref().map(Into::into),
+            lingering: lingering.as_ref().map(Into::into),
+        }
     }
 }
 
@@ -70,13 +82,14 @@ impl TryFrom<HistoryBody<'_>> for NameHistory {
             let credential = grant.credential.map(|name| name.parse()).transpose()?;
             past.push(PastGrant {
                 owner: grant.owner.parse()?,
-                token: grant.token.token(Mode::Cp)?,
+                token: Token::parse(Mode::Cp, &grant.token)?,
                 since: parse_time(&grant.registered_at)?,
                 until: parse_time(&grant.ended_at)?,
                 reason: grant.reason,
                 cause: EndCause { kind: grant.cause, credential },
             });
         }
-        Ok(Self { past, current: body.current.map(|entry| entry.entry(Mode::Cp)).transpose()? })
+        let entry = |body: Option<EntryBody>| body.map(|it| it.entry(Mode::Cp)).transpose();
+        Ok(Self { past, current: entry(body.current)?, lingering: entry(body.lingering)? })
     }
 }

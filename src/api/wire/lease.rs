@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::body::{EntryBody, entries};
 use super::cluster::ConflictBody;
 use super::error::DecodeError;
-use super::json::{NumberText, bytes};
+use super::json::{NumberText, bytes, is_false};
 use super::outcome::code_rejection;
 use super::status::Code;
 use super::write::Problem;
@@ -94,6 +94,12 @@ pub struct LeaseInfoBody<'a> {
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
+    /// `cp`: true if the holder was asked to yield, so that nothing renews the lease again.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub yielded: bool,
+    /// `cp`: if the lease has ended and lingers, about how long it still does so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lingers_ms: Option<u64>,
 }
 
 /// A live lease with its entries.
@@ -107,6 +113,12 @@ pub struct LeaseStatusBody<'a> {
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
+    /// `cp`: true if the holder was asked to yield, so that nothing renews the lease again.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub yielded: bool,
+    /// `cp`: if the lease has ended and lingers, about how long it still does so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lingers_ms: Option<u64>,
     /// The time until the lease expires unless it is kept alive. In `ap` it is exact only on the
     /// server that received the last keep-alive. A server that has received none reports an upper
     /// bound.
@@ -217,6 +229,9 @@ pub struct KeepAliveResultBody {
     /// True if a retry may succeed. Present unless the status is 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retryable: Option<bool>,
+    /// With status 410: true if the holder was asked to yield, and the lease still has its entries.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub yielded: bool,
 }
 
 /// The result of keeping one lease alive: the registry either renews the lease or rejects it.
@@ -244,6 +259,8 @@ pub fn list(leases: &[LeaseInfo], next: Option<&str>, revision: &Revision) -> Ve
         lease: info.lease.as_str().into(),
         ttl_ms: info.ttl_ms,
         credential: info.credential.as_ref().map(|name| name.as_str().into()),
+        yielded: info.yielded,
+        lingers_ms: info.lingers_ms,
     });
     let page = LeasesBody {
         leases: infos.collect(),
@@ -259,6 +276,8 @@ pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
         lease: status.info.lease.as_str().into(),
         ttl_ms: status.info.ttl_ms,
         credential: status.info.credential.as_ref().map(|name| name.as_str().into()),
+        yielded: status.info.yielded,
+        lingers_ms: status.info.lingers_ms,
         expires_in_ms: status.expires_in_ms,
         entries: status.entries.iter().map(EntryBody::from).collect(),
         next: status.next.as_deref().map(Into::into),
@@ -270,31 +289,29 @@ pub fn status(status: &LeaseStatus, revision: &Revision) -> Vec<u8> {
 /// Reads one page of leases, and where the next page begins.
 pub fn read_list(body: &[u8]) -> Result<(Vec<LeaseInfo>, Option<String>), DecodeError> {
     let LeasesBody { leases, next, .. } = serde_json::from_slice(body)?;
-    let leases =
-        leases.iter().map(|body| parse_info(&body.lease, body.ttl_ms, body.credential.as_deref()));
+    let leases = leases.into_iter().map(parse_info);
     Ok((leases.collect::<Result<_, _>>()?, next.map(Into::into)))
 }
 
 /// Reads a lease with a page of its entries.
 pub fn read_status(mode: Mode, body: &[u8]) -> Result<LeaseStatus, DecodeError> {
     let body: LeaseStatusBody = serde_json::from_slice(body)?;
+    let LeaseStatusBody { lease, ttl_ms, credential, yielded, lingers_ms, .. } = body;
     Ok(LeaseStatus {
-        info: parse_info(&body.lease, body.ttl_ms, body.credential.as_deref())?,
+        info: parse_info(LeaseInfoBody { lease, ttl_ms, credential, yielded, lingers_ms })?,
         expires_in_ms: body.expires_in_ms,
         entries: entries(mode, &body.entries)?,
         next: body.next.map(Into::into),
     })
 }
 
-fn parse_info(
-    lease: &str,
-    ttl_ms: u64,
-    credential: Option<&str>,
-) -> Result<LeaseInfo, DecodeError> {
+fn parse_info(body: LeaseInfoBody) -> Result<LeaseInfo, DecodeError> {
     Ok(LeaseInfo {
-        lease: lease.parse()?,
-        ttl_ms,
-        credential: credential.map(str::parse).transpose()?,
+        lease: body.lease.parse()?,
+        ttl_ms: body.ttl_ms,
+        credential: body.credential.map(|name| name.parse()).transpose()?,
+        yielded: body.yielded,
+        lingers_ms: body.lingers_ms,
     })
 }
 
@@ -363,6 +380,7 @@ impl KeepAliveResultBody {
                     code: Some(row.text.to_owned()),
                     title: Some(row.title.to_owned()),
                     retryable: Some(problem.retryable),
+                    yielded: problem.yielded,
                     ..Self::default()
                 }
             }
@@ -371,7 +389,7 @@ impl KeepAliveResultBody {
 
     /// Converts this body back to the result for its lease.
     fn into_result(self, mode: Mode) -> Result<KeepAliveResult, DecodeError> {
-        let Self { status, expires_in_ms, digest, meta_digest, lost, code, .. } = self;
+        let Self { status, expires_in_ms, digest, meta_digest, lost, code, yielded, .. } = self;
 
         // A request for many leases has no `tokens`, so none can be ended or unconfirmed.
         if let (200, Some(expires_in_ms), Some(digest)) = (status, expires_in_ms, digest) {
@@ -389,7 +407,7 @@ impl KeepAliveResultBody {
         // Any other result must be a rejection by the registry.
         let Some(code) = code else { return Err(DecodeError::Status(status)) };
         let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
-        match code_rejection(code, None, None, None)? {
+        match code_rejection(code, None, None, None, yielded)? {
             Some(rejection) => Ok(Err(rejection)),
             None => Err(DecodeError::Status(status)),
         }

@@ -16,6 +16,8 @@
 //!   [`credential`], [`faults`], [`usage`]: their JSON bodies
 //! - [`guard`]: the guards of a write
 //! - [`history`]: the past holders of a name
+//! - [`description`]: the holders, waiters and history of a lock, a semaphore or a pool
+//! - [`semaphore`]: the request for a permit
 //! - [`changed`]: the change check
 //! - [`lookup`]: the lookup of several names
 //! - [`deletion`]: deletion by prefix
@@ -41,6 +43,7 @@ pub mod cluster_status;
 pub mod command;
 pub mod credential;
 pub mod deletion;
+pub mod description;
 pub mod discovery;
 pub mod error;
 pub mod event;
@@ -57,6 +60,7 @@ pub mod outcome;
 pub mod path;
 pub mod read;
 pub mod rows;
+pub mod semaphore;
 pub mod sse;
 pub mod status;
 pub mod usage;

@@ -15,7 +15,7 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::NameExists { .. } => Code::NameExists,
         Rejection::MemberLeased { .. } => Code::MemberLeased,
         Rejection::LeaseUnknown => Code::LeaseUnknown,
-        Rejection::LeaseExpired => Code::LeaseExpired,
+        Rejection::LeaseExpired | Rejection::LeaseYielded => Code::LeaseExpired,
         Rejection::LeaseTaken => Code::LeaseTaken,
         Rejection::LeaseFull => Code::LeaseFull,
         Rejection::LeaseForeign => Code::LeaseForeign,
@@ -33,6 +33,7 @@ pub(super) fn code_rejection(
     current: Option<Entry>,
     epoch: Option<u64>,
     guard: Option<&str>,
+    is_yielded: bool,
 ) -> Result<Option<Rejection>, DecodeError> {
     let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
@@ -48,6 +49,7 @@ pub(super) fn code_rejection(
             Rejection::MemberLeased { current: current.ok_or(DecodeError::NoEntry)? }
         }
         Code::LeaseUnknown => Rejection::LeaseUnknown,
+        Code::LeaseExpired if is_yielded => Rejection::LeaseYielded,
         Code::LeaseExpired => Rejection::LeaseExpired,
         Code::LeaseTaken => Rejection::LeaseTaken,
         Code::LeaseFull => Rejection::LeaseFull,
@@ -56,6 +58,7 @@ pub(super) fn code_rejection(
 
         // These errors concern the request, the server or the cluster, and not an entry or a lease.
         Code::Malformed
+        | Code::CannotYield
         | Code::NodeUnknown
         | Code::NodeRemoved
         | Code::NodeUnfit

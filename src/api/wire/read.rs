@@ -43,6 +43,10 @@ pub struct ReceivedProblem<'a> {
     pub epoch: Option<u64>,
     /// The name whose guard does not hold.
     guard: Option<String>,
+    /// True if the lease's holder was asked to yield.
+    yielded: bool,
+    /// The number of holders and waiters ahead in the queue of a semaphore.
+    pub ahead: Option<u64>,
 }
 
 impl<'a> ReceivedProblem<'a> {
@@ -60,6 +64,8 @@ impl<'a> ReceivedProblem<'a> {
             current: body.current,
             epoch: body.epoch,
             guard: body.guard.map(Into::into),
+            yielded: body.yielded,
+            ahead: body.ahead,
         })
     }
 }
@@ -73,7 +79,7 @@ pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeErr
 /// cause, such as a timeout or a missing permission.
 pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
     let current = problem.current.as_ref().map(|body| body.entry(mode)).transpose()?;
-    code_rejection(problem.code, current, problem.epoch, problem.guard.as_deref())
+    code_rejection(problem.code, current, problem.epoch, problem.guard.as_deref(), problem.yielded)
 }
 
 /// Parses the outcome of a command from a response with a status below 300.

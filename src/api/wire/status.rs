@@ -54,6 +54,8 @@ pub enum Code {
     LeaseForeign,
     /// The write has a lower epoch than its lease.
     EpochStale,
+    /// The holder cannot be asked to yield, or the request has to be more specific.
+    CannotYield,
     /// The cluster has no server with that id.
     NodeUnknown,
     /// The server was removed, and its id cannot be used again.
@@ -275,6 +277,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             409,
             None,
             "The lease has a higher epoch than this write.",
+        ),
+        row(
+            CannotYield,
+            "cannot_yield",
+            Rejection,
+            409,
+            None,
+            "The holder was not asked to yield.",
         ),
         row(
             NodeUnknown,

@@ -85,6 +85,12 @@ pub struct PrefixUsage {
 pub struct RevokedLeasesBody {
     /// The number of leases that this request has revoked.
     pub revoked: u64,
+    /// `cp`: the number of leases of this page that still linger, because they have names.
+    #[serde(default)]
+    pub lingering: u64,
+    /// About how long the last of those still lingers.
+    #[serde(default)]
+    pub lingers_ms: u64,
     /// The `after` of the next request. Null after the last page.
     pub next: Option<String>,
 }

@@ -102,6 +102,10 @@ pub struct Problem<'a> {
     pub current: Option<&'a Entry>,
     /// The epoch of the lease, if the write had a lower one.
     pub epoch: Option<u64>,
+    /// True if the lease's holder was asked to yield.
+    pub yielded: bool,
+    /// The number of holders and waiters ahead in the queue of a semaphore.
+    pub ahead: Option<u64>,
     /// The name whose guard does not hold.
     pub guard: Option<&'a Name>,
     /// The index of the command whose rejection has stopped a guarded batch.
@@ -128,6 +132,8 @@ impl<'a> Problem<'a> {
             retryable: false,
             current: None,
             epoch: None,
+            yielded: false,
+            ahead: None,
             guard: None,
             command: None,
             leader: None,
@@ -154,6 +160,7 @@ impl<'a> Problem<'a> {
             | Rejection::LeaseExpired
             | Rejection::LeaseTaken
             | Rejection::LeaseFull
+            | Rejection::LeaseYielded
             | Rejection::LeaseForeign
             | Rejection::EpochStale { .. } => None,
         };
@@ -179,6 +186,10 @@ impl<'a> Problem<'a> {
                 "if you still want this write, send it again with `epoch` as the last number of \
                  Quorate-Epoch",
             ),
+            Rejection::LeaseYielded => Some(
+                "you were asked to yield: stop working, and then revoke the lease, which keeps its \
+                 entries until one TTL after its last keep-alive",
+            ),
             Rejection::Queued { .. } => Some(
                 "the name may be granted to you at any time: repeat the request to go on waiting; \
                  to leave the queue, revoke the lease, or repeat the request without Quorate-Wait",
@@ -190,7 +201,8 @@ impl<'a> Problem<'a> {
         let outcome = if code == Code::Queued { Some(FailureOutcome::Unknown) } else { outcome };
         let is_idempotent = false;
         let retryable = code.retryable(FailureOutcome::NotApplied, is_idempotent);
-        Self { current, epoch, guard, detail, retryable, ..Self::of(code, outcome) }
+        let yielded = *rejection == Rejection::LeaseYielded;
+        Self { current, epoch, yielded, guard, detail, retryable, ..Self::of(code, outcome) }
     }
 
     /// Marks an unknown lease as retryable in `ap`, where a lease that was created at another
@@ -217,6 +229,8 @@ impl<'a> From<&Problem<'a>> for ProblemBody<'a> {
             retryable: problem.retryable,
             current: problem.current.map(Into::into),
             epoch: problem.epoch,
+            yielded: problem.yielded,
+            ahead: problem.ahead,
             guard: problem.guard.map(|name| name.as_str().into()),
             command: problem.command,
             leader: problem.leader,

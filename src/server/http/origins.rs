@@ -109,7 +109,7 @@ pub(super) fn preflight_response() -> Response<Body> {
         ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static(
             "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, \
-             Quorate-Heartbeats, Quorate-Cluster-Id, Quorate-Epoch",
+             Quorate-Heartbeats, Quorate-Cluster-Id, Quorate-Epoch, Quorate-Hidden",
         ),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));

@@ -197,6 +197,12 @@ pub const EPOCH: Param = Param::header(
      attempt, which then cannot undo a later write.",
 );
 
+pub const CAUSE: Param = Param::header(
+    quorate_api::header::CAUSE,
+    "`cp`: `expiry` if you clean up after the deadline of your lease has passed. The history then \
+     does not call the end of your names a release.",
+);
+
 /// The options of a query for entries.
 pub const ENTRY_OPTIONS: &[Param] =
     &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, INCLUDE, FORWARD];

@@ -16,11 +16,16 @@
 use std::slice;
 
 use axum::body::Bytes;
+use axum::http::Method;
 use quorate_api::path::unquote;
-use quorate_api::{Action, Consistency, Guard, GuardBody, LeaseEpoch, Meta, Mode, Query, Revision};
+use quorate_api::{
+    Action, Consistency, Guard, GuardBody, LeaseEpoch, META_LEN_MAX, Meta, Mode, Query, Revision,
+};
 
 use super::handlers::leases::check_ttl;
-use super::params::{self, EPOCH, GROUP, HIDDEN, LARGE_META, MIN_REVISION, NAME, Param, Params};
+use super::params::{
+    self, CAUSE, EPOCH, GROUP, HIDDEN, LARGE_META, MIN_REVISION, NAME, Param, Params,
+};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::response::Retry;
@@ -93,7 +98,22 @@ impl HttpRequest {
 
         // The handler rejects a malformed path.
         let Ok(key) = unquote(percent_encoded) else { return Ok(()) };
-        Ok(self.caller().check_write(&key)?)
+        match self.caller().check_write(&key) {
+            Err(forbidden) if !self.may_give_up() => Err(forbidden.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a request may be the release of an entry or the withdrawal of a waiter,
+    /// which need no permission. Only the service can tell whether it is.
+    fn may_give_up(&self) -> bool {
+        let may_wait =
+            self.head.headers.contains_key(EPOCH.name) || self.service().waiters_len() > 0;
+        match self.head.method {
+            Method::DELETE => true,
+            Method::PUT => may_wait && self.has_body_of_at_most(2 * META_LEN_MAX),
+            _ => false,
+        }
     }
 
     /// Executes a command, and returns the response.
@@ -108,11 +128,11 @@ impl HttpRequest {
     async fn execute_by(
         &self,
         action: Action,
-        rules: WriteRules,
+        mut rules: WriteRules,
         options: WriteOptions,
     ) -> HandlerResult {
-        let epoch = self.read_epoch(slice::from_ref(&action))?;
-        let rules = WriteRules { epoch, ..rules };
+        rules.epoch = self.read_epoch(slice::from_ref(&action))?;
+        rules.action.is_late = self.is_late()?;
         self.check_large_meta(slice::from_ref(&action))?;
 
         let retry = Retry::for_actions(slice::from_ref(&action), &rules);
@@ -160,6 +180,15 @@ impl HttpRequest {
             )));
         }
         Ok(Some(epoch))
+    }
+
+    /// Returns whether the client says that it cleans up after its deadline (protocol C23).
+    pub fn is_late(&self) -> Result<bool, RequestError> {
+        match self.header(&CAUSE)? {
+            None => Ok(false),
+            Some("expiry") => Ok(self.mode == Mode::Cp),
+            Some(_) => Err(RequestError::malformed("Quorate-Cause must be expiry, or absent")),
+        }
     }
 
     /// Executes an action that registers a name or joins a group. With `ttl_ms`, it also creates a

@@ -164,6 +164,12 @@ impl HttpRequest {
         RequestError::malformed(detail)
     }
 
+    /// Returns whether the body, which must be unread, has a declared length of at most `len`.
+    pub fn has_body_of_at_most(&self, len: usize) -> bool {
+        let body = self.body.lock().expect("no panic while held");
+        body.as_ref().is_none_or(|body| body.size_hint().upper().is_some_and(|it| it <= len as u64))
+    }
+
     fn take_body(&self) -> Body {
         let body = self.body.lock().expect("no panic while held").take();
         body.expect("a body is read once")

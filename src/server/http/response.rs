@@ -164,6 +164,7 @@ impl HttpRequest {
         match failure {
             WatchFailure::Compacted { oldest } => problem_response(&Problem {
                 oldest: Some(oldest),
+                detail: Some("watch again without a position, and ask for the state"),
                 ..Problem::of(Code::RevisionCompacted, None)
             }),
             WatchFailure::Failed(reason) => self.failure_response(reason, None, Retry::Safe),

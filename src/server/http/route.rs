@@ -30,7 +30,7 @@ use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 use utoipa::openapi::{Content, Ref, RefOr, Required};
 
 use super::ApiContext;
-use super::params::{EPOCH, Param};
+use super::params::{CAUSE, EPOCH, Param};
 use super::request_error::RequestError;
 
 pub const JSON: &str = "application/json";
@@ -133,7 +133,7 @@ impl Route {
 
     /// Accepts the epoch of a lease, and adds the rejections that it can cause.
     pub fn with_epoch(self) -> Self {
-        self.params(&[EPOCH]).problems(&[LEASE_REJECTIONS, &[Code::EpochStale]])
+        self.params(&[EPOCH, CAUSE]).problems(&[LEASE_REJECTIONS, &[Code::EpochStale]])
     }
 
     /// Describes a required JSON body, and allows the handler to read it.

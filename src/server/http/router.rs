@@ -28,8 +28,8 @@ use tower_service::Service;
 
 use super::endpoint::Endpoint;
 use super::handlers::{
-    batch, cluster, credentials, groups, health, leases, lookup, messages, names, nodes, page,
-    relay, watch,
+    batch, cluster, credentials, groups, health, leases, locks, lookup, messages, names, nodes,
+    page, relay, semaphores, watch,
 };
 use super::middleware::admit_and_count;
 use super::request_error::RequestError;
@@ -58,6 +58,8 @@ pub fn router(state: HttpConfig) -> HttpApi {
 fn mode_routes() -> Vec<Route> {
     let resources = [
         names::routes(),
+        locks::routes(),
+        semaphores::routes(),
         groups::routes(),
         leases::routes(),
         batch::routes(),

@@ -1,4 +1,4 @@
-//! Limits and counts the open streams (watches, inboxes, long lists and waits for a name), and
+//! Limits and counts the open streams (watches, inboxes, long lists and waits), and
 //! ends them when the server stops.
 //!
 //! A stream may stay open indefinitely, so the limit on concurrent requests does not cover it. Its
@@ -20,6 +20,7 @@ pub(super) enum StreamKind {
     Watch,
     Inbox,
     Wait,
+    Permit,
     List,
 }
 
@@ -34,7 +35,7 @@ pub(super) struct Streams {
     max: usize,
     /// One counter for each [`StreamKind`]. Each permit holds a clone, so the reference count is
     /// the number of open streams plus one.
-    open: [Arc<()>; 4],
+    open: [Arc<()>; 5],
     /// Becomes true when the server stops.
     stop: watch::Sender<bool>,
 }
@@ -61,10 +62,13 @@ impl Streams {
     ) -> Result<StreamPermit, RequestError> {
         let ticket = self.connections.open_stream(&caller.tenant(), caller.address(), self.max);
         let Some(ticket) = ticket else {
-            return Err(RequestError::overloaded(
+            return Err(RequestError::overloaded(if self.connections.is_nearly_full() {
+                "your connections and streams fill this server's memory for them; read fewer long \
+                 lists at a time, read them faster, or raise the server's --memory"
+            } else {
                 "this server has reached its limit of open streams; open fewer watches, wait for \
-                 fewer names, or raise the server's --memory or --max-streams",
-            ));
+                 fewer names, or raise the server's --memory or --max-streams"
+            }));
         };
 
         Ok(StreamPermit {

@@ -28,6 +28,8 @@ export const trustOrigin = (origin) => trustedOrigins.add(origin);
 /** Sends a request. This is the only place where the access token leaves the page. */
 function send(url, options) {
   const headers = accessToken && !needsConsent(url) ? { Authorization: `Bearer ${accessToken}` } : {};
+  // The list of leases has those that linger only on request.
+  if (url.includes("/v1/cp/leases?")) headers["Quorate-Hidden"] = "true";
   return fetch(url, { ...options, headers, cache: "no-store", redirect: "error" });
 }
 

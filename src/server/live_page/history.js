@@ -1,9 +1,11 @@
-// The history of one name in cp: who held it, from when to when, and why that ended.
+// The description of one name in cp: who holds it, who has held it, and why that ended.
 
 import { byId, html } from "../../web/dom.js";
+import { plural } from "../../web/format.js";
 import { nthOwnerColour } from "../../web/timeline.js";
 import { call } from "./api.js";
 import { reachableServers, reachesMajority } from "./cluster.js";
+import { drawParticipants, timeElement } from "./participants.js";
 
 /** Shorter than the timeout of `call`, so that a server without a leader can say so. */
 const HISTORY_TIMEOUT_MS = 1_000;
@@ -22,6 +24,8 @@ let drawnGrants = "";
 /** Describes the end of a grant in the words of `quorate history` (`src/cli/names/history.rs`). */
 function describeEnd({ cause, reason, credential }) {
   const by = credential ? ` by ${credential}` : "";
+  // A holder that has missed its deadline may still revoke its lease itself.
+  if (cause === "expiry") return `expiry: ${HOW_ENDED.lease_expired}`;
   if (cause === "release") return reason === "replaced" ? `release${by}: handed over` : `release${by}`;
   return `${cause}${by}: ${HOW_ENDED[reason] ?? reason}`;
 }
@@ -36,7 +40,8 @@ export function historyLink(name) {
 function chooseHistory(name) {
   historyName = name;
   byId("history-name").value = name;
-  drawGrants([], name && `Loading the history of ${name}…`);
+  drawParticipants({});
+  drawGrants([], name && `Loading ${name}…`);
   drawHistory();
 }
 
@@ -47,21 +52,44 @@ export async function drawHistory() {
   const server = reachable.find(reachesMajority) ?? reachable[0];
   if (!name) return;
 
-  const fail = (reason) => drawGrants([], `The history of ${name} cannot be read: ${reason}`);
+  const fail = (reason) => {
+    drawParticipants({});
+    drawGrants([], `${name} cannot be described: ${reason}`);
+  };
   // The browser would remove these from the path, and request another route.
   if (name === "." || name === "..") return fail("that is not a valid name.");
   if (!server) return fail("no server responds.");
 
-  const path = `/v1/cp/names/${encodeURIComponent(name)}/history?timeout_ms=${HISTORY_TIMEOUT_MS}`;
+  const path = `/v1/cp/names/${encodeURIComponent(name)}/description?timeout_ms=${HISTORY_TIMEOUT_MS}`;
   const { ok, body } = await call(server.url, "GET", path);
   // The user may have chosen another name meanwhile.
   if (name !== historyName) return;
   if (!ok) return fail(body.detail ?? body.title);
 
-  const { past, current } = body;
-  const holder = current ? `${name} is held by ${current.owner}.` : `${name} is free.`;
-  const remark = past.length ? "" : " No grant of it with a lease is known to have ended.";
-  drawGrants(current ? [...past, current] : past, holder + remark);
+  // Only the grants of names are in the history, and one that lingers has already ended.
+  const current = body.holders
+    .filter((holder) => holder.name && !holder.lingering)
+    .map((holder) => ({ name: holder.name, owner: holder.owner, token: holder.token, registered_at: holder.since }));
+  drawParticipants(body);
+  drawGrants([...body.history, ...current], summarize(body));
+}
+
+function summarize({ name, holders, waiter_count: waiters, history, truncated, unreadable }) {
+  const [first] = holders;
+  let state = `has ${plural(holders.length, "holder")}`;
+  if (!first) state = "is free";
+  else if (holders.length === 1 && first.name === name)
+    state = first.lingering ? `lingers after ${first.owner}` : `is held by ${first.owner}`;
+
+  return [
+    `${name} ${state}.`,
+    waiters && `It has ${plural(waiters, "waiter")}.`,
+    !history.length && "No grant of it with a lease is known to have ended.",
+    truncated && "Each list ends after 1,000 items.",
+    unreadable && `Your access token may not read ${unreadable.join(", ")}.`,
+  ]
+    .filter(Boolean)
+    .join(" ");
 }
 
 /** Draws one row for each grant, oldest first. Only the current grant has no `ended_at`. */
@@ -77,12 +105,11 @@ function drawGrants(grants, summary) {
 }
 
 function grantRow(grant) {
-  const time = (text) => html("time", { datetime: text, title: text }, new Date(text).toLocaleString());
   const cells = [
-    grant.owner,
+    grant.name === historyName ? grant.owner : `${grant.owner} (${grant.name})`,
     grant.token,
-    time(grant.registered_at),
-    grant.ended_at ? time(grant.ended_at) : "now",
+    timeElement(grant.registered_at),
+    grant.ended_at ? timeElement(grant.ended_at) : "now",
     grant.ended_at ? describeEnd(grant) : "still held",
     // The bar only repeats the two times, so it has no text.
     html("div", { class: "grant-bar" }),

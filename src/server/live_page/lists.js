@@ -6,15 +6,17 @@ import { call } from "./api.js";
 import { reachableServers, isSure } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
 import { historyLink } from "./history.js";
+import { leaseState } from "./participants.js";
 
 const PAGE_LEN = 20;
 const formatTime = (text) => new Date(text).toLocaleString();
+const ownerText = ({ owner, lingering }) => (lingering ? `${owner} (lingering)` : owner);
 
 /** The columns of each list, and an entry's cells. `opens` returns the list behind an entry. */
 const LISTS = {
   names: {
     columns: ["Name", "Owner", "Fencing token", "Lease", "Registered"],
-    cells: (entry) => [entry.name, entry.owner, entry.token, entry.lease, formatTime(entry.registered_at)],
+    cells: (entry) => [entry.name, ownerText(entry), entry.token, entry.lease, formatTime(entry.registered_at)],
   },
   groups: {
     columns: ["Group", "Members"],
@@ -26,8 +28,8 @@ const LISTS = {
     cells: (entry) => [entry.member, entry.token, entry.lease, formatTime(entry.joined_at)],
   },
   leases: {
-    columns: ["Lease", "TTL", "Created by"],
-    cells: (entry) => [entry.lease, formatSeconds(entry.ttl_ms, 0), entry.credential],
+    columns: ["Lease", "TTL", "Created by", "State"],
+    cells: (entry) => [entry.lease, formatSeconds(entry.ttl_ms, 0), entry.credential, leaseState(entry)],
   },
   conflicts: {
     columns: ["Name", "Lost by", "Kept by", "At"],

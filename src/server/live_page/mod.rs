@@ -20,6 +20,7 @@ const MODULES: &[&str] = &[
     include_str!("server_table.js"),
     include_str!("circle.js"),
     include_str!("guide.js"),
+    include_str!("participants.js"),
     include_str!("history.js"),
     include_str!("lists.js"),
     include_str!("main.js"),

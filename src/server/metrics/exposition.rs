@@ -55,6 +55,9 @@ pub struct HttpLoad {
     pub watches: usize,
     pub inboxes: usize,
     pub waits: usize,
+    pub permit_waits: usize,
+    /// The waiters for names in the table, whether or not they have a request at this server.
+    pub queued_waiters: u64,
     pub lists: usize,
     /// The limit of all streams together.
     pub streams_max: usize,
@@ -210,6 +213,8 @@ impl Scrape {
         page.metric("quorate_members", "Members of all groups")
             .gauges(per_mode(cp.members, ap.members))?;
         page.metric("quorate_leases", "Live leases").gauges(per_mode(cp.leases, ap.leases))?;
+        page.metric("quorate_cp_waiters", "Waiters in the queues of names")
+            .gauge(self.load.queued_waiters)?;
         page.metric(
             "quorate_cp_leases_expired",
             "Leases that expired while this server was the leader",
@@ -415,11 +420,12 @@ impl Scrape {
             ([("kind", "watch")], load.watches),
             ([("kind", "inbox")], load.inboxes),
             ([("kind", "wait")], load.waits),
+            ([("kind", "permit")], load.permit_waits),
             ([("kind", "list")], load.lists),
         ];
         page.metric(
             "quorate_http_streams",
-            "Open watches, inboxes, long lists and waits for a name",
+            "Open watches, inboxes, long lists, and waits for a name or a permit",
         )
         .gauges(streams)?;
         page.metric("quorate_http_streams_limit", "--max-streams, or what --memory allows")

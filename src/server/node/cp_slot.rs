@@ -18,11 +18,11 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, DiskStatus, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name,
-    NameHistory, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token,
-    WatchRequest,
+    Action, DescriptionBody, DiskStatus, Entry, FailureReason, Holder, KeepAliveReply, LeaseId,
+    Mode, Name, NameHistory, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
+    Token, WatchRequest,
 };
-use quorate_table::Admission;
+use quorate_table::{Admission, DescribedParts, Table};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ use crate::raft::storage::disk_budget::{BudgetState, DiskBudget, DiskCapacity, F
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
-    QueuedName, Registry, WatchFailure, WatchStream,
+    QueuedName, Registry, WatchFailure, WatchStream, WatchedPlace,
 };
 
 /// The time between two attempts to start on a full disk.
@@ -186,6 +186,33 @@ impl Registry for CpSlot {
         queued_at: Revision,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         self.registry().map_err(CommandFailure::Unknown)?.wait_for_turn(waiter, queued_at).await
+    }
+
+    async fn watch_place(
+        &self,
+        name: Name,
+        place: Entry,
+    ) -> Result<Box<dyn WatchedPlace>, FailureReason> {
+        self.registry()?.watch_place(name, place).await
+    }
+
+    async fn cut_off(&self) {
+        if let Ok(registry) = self.registry() {
+            registry.cut_off().await;
+        }
+    }
+
+    fn local_table(&self) -> Option<Table> {
+        self.registry().ok()?.local_table()
+    }
+
+    async fn describe(
+        &self,
+        name: &Name,
+        parts: &DescribedParts,
+        options: &QueryOptions,
+    ) -> Result<Reply<DescriptionBody>, QueryFailure> {
+        self.registry().map_err(QueryFailure)?.describe(name, parts, options).await
     }
 
     async fn query(

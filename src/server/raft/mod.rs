@@ -19,6 +19,7 @@
 //! - `handles`: the shared state from which the parts are built
 //! - [`lease`]: renews and expires leases
 //! - [`node`]: configuration, status, backups and shutdown
+//! - `semaphores`: tells the waiters of a semaphore their turn
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with
 //! - `waiting_requests`: wakes the requests that wait for a name
@@ -33,6 +34,7 @@ pub mod node;
 pub mod registry;
 pub mod replication;
 pub mod requests;
+mod semaphores;
 mod startup;
 pub mod state_machine;
 pub mod storage;

@@ -10,6 +10,7 @@
 //! linearizable read   wait until this node has caught up, then read its table
 //! stale read          read this node's table immediately
 //! wait for a name     a write, and then this node's WaitingRequests
+//! wait for a permit   this node's Semaphores
 //! watch               this node's RevisionHistory
 //! membership change   MembershipChanger, if this node leads
 //! ```
@@ -18,17 +19,21 @@
 //! would have to allocate and copy that much.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::try_join_all;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Condition, Consistency, DeleteOutcome, Entry, FailureReason, Holder,
-    KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome, Position, Provenance, Query,
-    QueryResult, Rejection, Reply, Revision, Token, UnixMillis, WatchRequest,
+    Action, BATCH_LEN_MAX, Condition, Consistency, DeleteOutcome, DescriptionBody, Entry,
+    FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome,
+    ParticipantBody, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, Token,
+    UnixMillis, WatchRequest,
 };
 use quorate_table::{
-    ActionOptions, Admission, Author, Command, CommandResult, Proposal, QueryScope, Write,
+    ActionOptions, Admission, Author, Command, CommandResult, DescribedParts, Proposal, QueryScope,
+    Table, Write,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::election::leadership::Leadership;
 use super::handles::RaftHandles;
@@ -48,12 +53,17 @@ use crate::env::Env;
 use crate::limits::{TableLimits, TableUsage};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, OUTDATED_ADMISSION, PinnedVersion,
-    QueryFailure, QueryOptions, QueuedName, Registry, WatchFailure, WatchStream, look_up_each,
+    QueryFailure, QueryOptions, QueuedName, Registry, WatchFailure, WatchStream, WatchedPlace,
+    look_up_each,
 };
 
 /// The staleness that a node reports if it has not caught up since it started: about 25 days. The
 /// HTTP reference documents this value, the largest that fits a signed 32-bit integer.
 const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
+/// The staleness from which a node holds no waiter's request. An election takes less time.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+/// Maximum number of holders in a description for which the leader is asked about the time left.
+const TIMED_HOLDERS_MAX: usize = 64;
 
 /// The `cp` registry as one node offers it to clients.
 pub struct RaftRegistry {
@@ -121,13 +131,15 @@ impl Registry for RaftRegistry {
             action => action,
         };
         let revoked = match &action {
-            Action::RevokeLease { lease, .. } => Some(lease.clone()),
+            Action::RevokeLease { lease, .. } if options.action.yields.is_none() => {
+                Some(lease.clone())
+            }
             _ => None,
         };
         let defers_release = revoked.as_ref().is_some_and(|lease| self.is_large_lease(lease));
 
         let command =
-            self.command(action).with(ActionOptions { defers_release, ..options.action.clone() });
+            self.command(action).with(ActionOptions { defers_release, ..self.rules(options) });
         let write = self.write(vec![command], options);
         if options.action.waits
             && let Some(reply) = Box::pin(self.read_repeated_wait(&write, options)).await?
@@ -166,6 +178,56 @@ impl Registry for RaftRegistry {
         let result = waits::wait_for_turn(&self.view, name, owner, lease, queued_at).await;
         let CommandResult { outcome, revision } = result.map_err(CommandFailure::Unknown)?;
         Ok(reply_at(revision, outcome))
+    }
+
+    async fn watch_place(
+        &self,
+        name: Name,
+        place: Entry,
+    ) -> Result<Box<dyn WatchedPlace>, FailureReason> {
+        let Revision::Cp(changed) = place.revision else { unreachable!("this registry issued it") };
+        self.view.wait_until(|state| state.table.revision() >= changed).await?;
+
+        let view = self.view.clone();
+        Ok(Box::new(self.view.semaphores().follow(name, place, move || view.now().table.clone())))
+    }
+
+    async fn cut_off(&self) {
+        loop {
+            sleep(CUT_OFF_AFTER / 3).await;
+            if self.leadership.staleness().is_none_or(|age| age >= CUT_OFF_AFTER) {
+                return;
+            }
+        }
+    }
+
+    fn local_table(&self) -> Option<Table> {
+        Some(self.view.now().table.clone())
+    }
+
+    async fn describe(
+        &self,
+        name: &Name,
+        parts: &DescribedParts,
+        options: &QueryOptions,
+    ) -> Result<Reply<DescriptionBody>, QueryFailure> {
+        let provenance = self.prepare_read(options).await?;
+        let table = self.view.now().table.clone();
+        let mut value = table.describe(name, parts, UnixMillis(self.env.clock.wall_ms()));
+
+        // Lease deadlines are not replicated, so only the leader knows how much time is left.
+        let add_time_left = async |holder: &mut ParticipantBody| {
+            let lease = holder.lease.as_ref().and_then(|id| id.parse().ok());
+            if let (Some(lease), Some(details)) = (lease, &mut holder.lease_details) {
+                details.expires_in_ms = self.lease_time_left(&lease, options).await?;
+            }
+            Ok(())
+        };
+        if options.consistency != Consistency::Stale {
+            let holders = value.holders.iter_mut().take(TIMED_HOLDERS_MAX);
+            try_join_all(Vec::from_iter(holders.map(|holder| add_time_left(holder)))).await?;
+        }
+        Ok(Reply { value, revision: Revision::Cp(table.revision()), provenance })
     }
 
     async fn query(
@@ -237,8 +299,8 @@ impl Registry for RaftRegistry {
 
         // A client's batch always goes into a single log entry (protocol C9).
         let at = UnixMillis(self.env.clock.wall_ms());
-        let command =
-            |action| Command { action, options: options.action.clone(), node: self.node, at };
+        let rules = self.rules(options);
+        let command = |action| Command { action, options: rules.clone(), node: self.node, at };
         let write = self.write(actions.into_iter().map(command).collect(), options);
         let Some(proposal) = Proposal::encode(&write.into()) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
@@ -316,6 +378,19 @@ impl Registry for RaftRegistry {
 
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
+    /// Returns the options of a client's commands, as far as the cluster's version has them. A
+    /// yield stays, and is rejected, because it must never become a revocation.
+    fn rules(&self, options: &CommandOptions) -> ActionOptions {
+        let has_version_5 = self.view.version() >= 5;
+        let asked = options.action.clone();
+        ActionOptions {
+            records_time: has_version_5,
+            is_late: has_version_5 && asked.is_late,
+            ends_lingering: has_version_5 && asked.ends_lingering,
+            ..asked
+        }
+    }
+
     /// Returns the write of a client's commands.
     fn write(&self, commands: Vec<Command>, options: &CommandOptions) -> Write {
         let write = Write::new(commands, options.by.as_ref(), options.epoch.clone());
@@ -366,8 +441,7 @@ impl RaftRegistry {
     /// This reads the local table, which may be stale. A lagging follower can take a large lease
     /// for a small one, and the whole lease is then deleted by one log entry.
     fn is_large_lease(&self, lease: &LeaseId) -> bool {
-        let any_credential = None;
-        self.view.now().table.renewable(lease, any_credential).is_ok_and(|facts| facts.is_long())
+        self.view.now().table.live_lease(lease).is_some_and(|facts| facts.is_long())
     }
 
     /// Executes a command or a batch, and returns the result of each command.
@@ -542,7 +616,7 @@ impl RaftRegistry {
 #[cfg(any(test, feature = "injected-bugs"))]
 impl RaftRegistry {
     /// Returns a copy of the table, if this node believes that it leads.
-    pub(crate) fn table_if_leading(&self) -> Option<quorate_table::Table> {
+    pub(crate) fn table_if_leading(&self) -> Option<Table> {
         use super::election::leadership::KnownLeader;
 
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())

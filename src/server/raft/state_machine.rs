@@ -11,6 +11,7 @@
 //!                            |-------change sets-----------> Feed -------> watches
 //!                            |-------lease events----------> LeaseClock
 //!                            |-------ended waits-----------> WaitingRequests
+//!                            |-------change sets-----------> Semaphores
 //!                            +-------results---------------> waiting clients
 //! ```
 //!
@@ -29,6 +30,7 @@ use quorate_table::{ClusterCredentials, CommandResult, Events, SnapshotContent, 
 use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
+use super::semaphores::{SemaphoreUpdate, Semaphores};
 use super::storage::log::cache;
 use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
@@ -79,6 +81,7 @@ pub struct StateView {
     next_index: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
     waiting_requests: WaitingRequests,
+    semaphores: Semaphores,
     membership: watch::Receiver<Arc<Membership>>,
     /// The highest cluster version that this node knows of, for the path of every request.
     known_version: Arc<AtomicU16>,
@@ -110,9 +113,14 @@ impl StateView {
         self.known_version.fetch_max(version, Ordering::Relaxed);
     }
 
+    /// Returns the highest cluster version that this node knows of.
+    pub fn version(&self) -> u16 {
+        self.known_version.load(Ordering::Relaxed)
+    }
+
     /// Fails while the cluster has a version that this release only reads (protocol V3).
     pub fn check_version(&self) -> Result<(), FailureReason> {
-        let version = self.known_version.load(Ordering::Relaxed);
+        let version = self.version();
         if is_only_read(version) {
             return Err(FailureReason::Internal(format!(
                 "the cluster has version {version}, and this release serves cp from version \
@@ -155,6 +163,10 @@ impl StateView {
         &self.waiting_requests
     }
 
+    pub fn semaphores(&self) -> &Semaphores {
+        &self.semaphores
+    }
+
     /// Returns once the condition holds. Fails when the node stops.
     pub async fn wait_until(
         &self,
@@ -190,6 +202,7 @@ pub struct StateMachine {
     next_index: watch::Sender<u64>,
     events: Feed<ChangeSet>,
     waiting_requests: WaitingRequests,
+    semaphores: Semaphores,
     lease_clock: Arc<LeaseClock>,
     snapshots: Arc<SnapshotStore>,
     /// Set by [`StateView::want_snapshot`], and cleared by the next attempt to build a snapshot.
@@ -222,6 +235,7 @@ impl StateMachine {
             next_index: watch::Sender::new(0),
             events,
             waiting_requests: WaitingRequests::default(),
+            semaphores: Semaphores::default(),
             lease_clock,
             snapshots,
             snapshot_wanted: Arc::default(),
@@ -234,6 +248,7 @@ impl StateMachine {
             next_index: machine.next_index.subscribe(),
             events: machine.events.clone(),
             waiting_requests: machine.waiting_requests.clone(),
+            semaphores: machine.semaphores.clone(),
             membership: machine.membership.subscribe(),
             known_version: machine.known_version.clone(),
             credentials: machine.credentials.subscribe(),
@@ -258,9 +273,11 @@ impl StateMachine {
         let mut responses = Vec::with_capacity(batch.len());
         let mut events = Events::default();
         let mut memberships = Vec::new();
+        let semaphores = self.semaphores.clone();
+        let mut update = semaphores.begin_update();
         let outcome = panics::catch(|| {
             for (entry, responder) in batch.drain(..) {
-                let results = self.apply_entry(&entry, &mut events)?;
+                let results = self.apply_entry(&entry, &mut events, &mut update)?;
                 if let EntryPayload::Membership(membership) = entry.payload {
                     memberships.push(StoredMembership::new(Some(entry.log_id), membership));
                 }
@@ -272,6 +289,7 @@ impl StateMachine {
         });
         if let Err(error) = outcome.flatten() {
             self.roll_back_and_halt(&error);
+            update.forget_places();
             return;
         }
 
@@ -282,6 +300,7 @@ impl StateMachine {
             self.publish_membership(membership);
         }
         self.publish();
+        drop(update);
 
         // Waiters, watchers and lease timers learn of a change only once a read would show it.
         self.waiting_requests.wake(&events.ended_waits);
@@ -311,6 +330,7 @@ impl StateMachine {
         &mut self,
         entry: &LogEntry,
         events: &mut Events,
+        semaphores: &mut SemaphoreUpdate,
     ) -> Result<Vec<CommandResult>, String> {
         debug_assert!(
             self.applied < Some(entry.log_id),
@@ -322,6 +342,7 @@ impl StateMachine {
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => {
                 self.table.apply_in_steps(&proposal.decode()?, events, |events| {
+                    semaphores.follow(events);
                     append_changes(&self.events, events)
                 })
             }
@@ -498,7 +519,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.table = table;
         self.applied = meta.last_log_id;
         self.publish_membership(Membership { stored: meta.last_membership.clone(), removed });
+        let semaphores = self.semaphores.clone();
+        let mut update = semaphores.begin_update();
         self.publish();
+        update.forget_places();
+        drop(update);
 
         // There are no events for the changes that the snapshot skips, so watchers must resync.
         self.events.restart(self.table.revision() + 1);

@@ -15,6 +15,8 @@
 //! - [`audit`]: the log of who did what
 //! - [`requests`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
+//! - [`releases`]: what a client may give up although it may no longer write it
+//! - [`locks`]: describing a lock, asking its holder to yield, and waiting for it
 //! - [`changed`]: whether names have changed since an earlier read
 //! - [`deletion`]: deletion by prefix
 //! - [`visibility`]: the part of a list or a stream that a client may read
@@ -27,7 +29,9 @@ mod changed;
 mod cluster;
 mod credentials;
 mod deletion;
+mod locks;
 mod principal;
+mod releases;
 mod requests;
 mod tenants;
 mod visibility;
@@ -42,6 +46,7 @@ pub use self::acquire::NewEntry;
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
 pub use self::cluster::RelayedRequest;
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, TokenError};
+pub use self::locks::NotAsked;
 pub use self::principal::{Forbidden, Principal};
 pub use self::requests::{WriteOptions, WriteRules};
 pub use self::visibility::VisibleWatch;

@@ -277,9 +277,12 @@ impl Principal {
     /// Returns whether the client may read the name and the group with this key, and their
     /// messages.
     pub(super) fn may_read(&self, key: &str) -> bool {
-        self.may_inspect()
-            || self.readable_prefixes().any(|prefix| key.starts_with(prefix))
-            || self.readable_exact().any(|exact| exact == key)
+        self.may_read_prefix(key) || self.readable_exact().any(|exact| exact == key)
+    }
+
+    /// Returns whether the client may read everything that begins with this prefix.
+    pub(super) fn may_read_prefix(&self, prefix: &str) -> bool {
+        self.may_inspect() || self.readable_prefixes().any(|readable| prefix.starts_with(readable))
     }
 
     pub(super) fn may_read_group(&self, group: &str) -> bool {

@@ -27,12 +27,12 @@ use super::{Service, by_deadline};
 use crate::limits::WindowPermit;
 use crate::messages::InboxReader;
 use crate::registry::{
-    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, QueuedName,
-    WatchFailure, grants_name,
+    CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
+    grants_name,
 };
 
 /// The failure of a command that has no response by its deadline, and may have been applied.
-const NO_RESPONSE: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
+pub(super) const NO_RESPONSE: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
 
 /// A registry's response to a command that has passed the permission check.
 pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
@@ -70,7 +70,7 @@ impl WriteRules {
 
 impl WriteOptions {
     /// Adds the credential whose leases the client may use. Rejects an unknown client.
-    fn on_behalf_of(
+    pub(super) fn on_behalf_of(
         self,
         caller: &Principal,
         rules: WriteRules,
@@ -105,8 +105,13 @@ impl Service {
         rules: WriteRules,
         options: WriteOptions,
     ) -> Result<CommandResult<Outcome>, Forbidden> {
-        authorize(caller, &mut action)?;
+        let permission = authorize(caller, &mut action);
         let options = options.on_behalf_of(caller, rules)?;
+
+        // Boxed, so that the future of an ordinary write does not grow.
+        if let Err(forbidden) = permission {
+            return Box::pin(self.give_up(caller, mode, action, &options)).await.ok_or(forbidden);
+        }
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
@@ -127,17 +132,6 @@ impl Service {
         Ok(result)
     }
 
-    /// Returns the wait for the outcome of a registration that was queued at this revision.
-    pub fn wait_for_turn<'a>(
-        &'a self,
-        caller: &Principal,
-        waiter: &'a QueuedName,
-        queued_at: Revision,
-    ) -> Result<impl Future<Output = CommandResult<Outcome>> + use<'a>, Forbidden> {
-        caller.check_write(waiter.name.as_str())?;
-        Ok(self.registry(Mode::Cp).wait_for_turn(waiter, queued_at))
-    }
-
     /// Applies commands in order, or none if one of them is forbidden.
     pub async fn batch(
         &self,
@@ -147,10 +141,16 @@ impl Service {
         rules: WriteRules,
         options: WriteOptions,
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
-        for action in &mut actions {
-            authorize(caller, action)?;
-        }
         let options = options.on_behalf_of(caller, rules)?;
+        for action in &mut actions {
+            if let Err(forbidden) = authorize(caller, action) {
+                match Box::pin(self.is_own_release(caller, mode, action, options.deadline)).await {
+                    Ok(true) => {}
+                    Ok(false) => return Err(forbidden),
+                    Err(failure) => return Ok(Err(failure)),
+                }
+            }
+        }
 
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
@@ -233,7 +233,7 @@ impl Service {
     }
 
     /// Awaits a registry's read until its deadline, and returns it if the client may still have it.
-    async fn read<T>(
+    pub(super) async fn read<T>(
         &self,
         caller: &Principal,
         mode: Mode,
@@ -365,8 +365,6 @@ impl Service {
 
 /// Checks the client's permission for a command, and sets its credential in lease commands.
 fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
-    caller.check_action(action)?;
-
     // The credential comes from the access token and never from the request, so that a client can
     // neither create nor revoke a lease in another client's name.
     match action {
@@ -377,5 +375,5 @@ fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
         | Action::Join { .. }
         | Action::Leave { .. } => {}
     }
-    Ok(())
+    caller.check_action(action)
 }

@@ -10,6 +10,7 @@ use quorate_api::{
     Action, Consistency, CredentialName, DeleteOutcome, FailureReason, Mode, Outcome, Page, Query,
     QueryResult, Reply, RevokedLeasesBody, UsageBody,
 };
+use quorate_table::ActionOptions;
 use tokio::time::Instant;
 
 use super::audit::{AuditedRequest, describe_failure};
@@ -57,8 +58,12 @@ impl Service {
         let audited = AuditedRequest::begin_admin(caller, "revoke all", target);
 
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
-        let options =
-            CommandOptions { admission: caller.admission(), ..CommandOptions::new(deadline) };
+        let options = CommandOptions {
+            admission: caller.admission(),
+            author: caller.name(),
+            action: ActionOptions { ends_lingering: true, ..ActionOptions::default() },
+            ..CommandOptions::new(deadline)
+        };
         let revoking = revoke_page(self.registry(mode), credential, page, &options);
         let on_timeout = CommandFailure::Unknown(FailureReason::Timeout);
         let result = by_deadline(deadline, on_timeout, revoking).await;
@@ -84,7 +89,9 @@ async fn revoke_page(
         Mode::Ap => Consistency::Local,
     };
     let query = Query::Leases { page, of: Some(credential.clone()) };
-    let listed = registry.query(query, &QueryOptions::new(options.deadline, consistency)).await;
+    let read = QueryOptions::new(options.deadline, consistency);
+    let read = QueryOptions { include_hidden: registry.mode() == Mode::Cp, ..read };
+    let listed = registry.query(query.clone(), &read).await;
     let Reply { value, mut revision, provenance } =
         listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
     if options.admission.is_some_and(|admission| !registry.upholds(&admission)) {
@@ -101,15 +108,28 @@ async fn revoke_page(
         registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, options)
     };
 
-    let mut revoked = 0;
-    for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
+    let mut body = RevokedLeasesBody { next, ..RevokedLeasesBody::default() };
+    for result in join_all(leases.iter().map(|info| revoke(info.lease.clone()))).await {
         // Other leases of the page may have been revoked, so the outcome of the request is unknown
         // even if this command was not applied.
         let reply = result.map_err(|_| CommandFailure::Unknown(FailureReason::Timeout))?;
         if reply.value == Outcome::Ended(DeleteOutcome::Now) {
-            revoked += 1;
+            body.revoked += 1;
         }
         revision = reply.revision;
     }
-    Ok(Reply { value: RevokedLeasesBody { revoked, next }, revision, provenance })
+
+    // A lease with names lingers for its whole time, which the admin needs to know.
+    if registry.mode() == Mode::Cp && !leases.is_empty() {
+        let left = registry.query(query, &read).await;
+        let left = left.map_err(|failure| CommandFailure::Unknown(failure.0))?;
+        if let QueryResult::Leases { leases: left, .. } = left.value {
+            let of_page = left.iter().filter(|it| leases.iter().any(|old| old.lease == it.lease));
+            for lingers_ms in of_page.filter_map(|it| it.lingers_ms) {
+                body.lingering += 1;
+                body.lingers_ms = body.lingers_ms.max(lingers_ms);
+            }
+        }
+    }
+    Ok(Reply { value: body, revision, provenance })
 }

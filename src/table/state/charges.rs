@@ -121,7 +121,9 @@ pub(super) struct LeaseCost {
 
 impl LeaseCost {
     pub fn of(id_len: usize, lease: &Lease, holdings: Holdings) -> Self {
-        let credential_len = lease.credential.as_ref().map_or(0, |name| name.as_str().len());
+        let asker = lease.yielded_to.as_ref().and_then(|asker| asker.credential.as_ref());
+        let credential_len: usize =
+            lease.credential.iter().chain(asker).map(|name| name.as_str().len()).sum();
         let (heir_len, inherited) = match lease.heir() {
             Some(heir) => (heir.as_str().len(), holdings.inherited),
             None => (0, 0),
@@ -166,8 +168,8 @@ impl Charges {
         self.book(lease, LeaseCost::default(), cost);
     }
 
-    /// Moves the charges of a lease whose terms have changed.
-    pub fn change_terms(&mut self, id: &LeaseId, old: &Lease, new: &Lease) {
+    /// Moves the charges of a lease that has got new terms, or was asked to yield.
+    pub fn change_lease(&mut self, id: &LeaseId, old: &Lease, new: &Lease) {
         self.book(new, self.cost(id, old), self.cost(id, new));
     }
 

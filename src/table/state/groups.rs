@@ -9,7 +9,8 @@
 //! when it becomes hidden, and joins when it is shown again.
 
 use quorate_api::{
-    Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
+    Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection,
+    Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -127,6 +128,7 @@ impl Table {
         group: &Group,
         member: &Member,
         new: Grant,
+        updated: Option<UnixMillis>,
         events: &mut Events,
     ) -> Outcome {
         let key = || Key::Member(group.clone(), member.clone());
@@ -136,7 +138,7 @@ impl Table {
 
         match self.member_grant(group, member) {
             Some(current) if current.state != GrantState::Lingering => {
-                self.update_member(group, member, current, new, events)
+                self.update_member(group, member, current, Grant { updated, ..new }, events)
             }
             Some(_) | None => self.add_member(group, member, new, events),
         }
@@ -192,8 +194,8 @@ impl Table {
             new.changed
         );
         self.leases.unbind(&current, Key::Member(group.clone(), member.clone()));
-        let Grant { meta, lease, changed, state, .. } = new;
-        let grant = Grant { meta, lease, changed, state, ..current };
+        let Grant { meta, lease, changed, updated, state, .. } = new;
+        let grant = Grant { meta, lease, changed, updated, state, ..current };
         self.leases.bind(&grant, Key::Member(group.clone(), member.clone()));
         self.groups.insert(group, member, &grant);
 

@@ -11,6 +11,7 @@
 //! | moves an entry to another account | its whole size, in the new account |
 //! | keeps metadata | as if it had sent that metadata |
 //! | gives a lease an heir, or takes it away | its names, in their new account |
+//! | asks a holder to yield | the name of the asker's credential |
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ use super::charges::{Holdings, LeaseCost, entry_bytes, unleased_name_bytes};
 use super::leases::Key;
 use super::lingering::owner_suffix;
 use super::{Lease, Table, Turn};
-use crate::command::{Command, Write};
+use crate::command::{Command, Write, Yield};
 
 /// The maximum factor by which an encoded command grows the table, unless it keeps metadata or sets
 /// terms.
@@ -50,9 +51,15 @@ impl Table {
                     growth.add(&self.lease_growth(lease.as_ref(), new, command));
                     continue;
                 }
-                Action::Unregister { .. } | Action::Leave { .. } | Action::RevokeLease { .. } => {
+                Action::RevokeLease { lease, .. } => {
+                    if let Some(Yield { asker, .. }) = &command.options.yields {
+                        let len = asker.credential.as_ref().map_or(0, |name| name.as_str().len());
+                        let account = account_of(self.leases.get(lease).as_ref(), None);
+                        growth.add(&Growth::from_iter([(account, len + len.div_ceil(4))]));
+                    }
                     continue;
                 }
+                Action::Unregister { .. } | Action::Leave { .. } => continue,
             };
             let current = self.entry_of(&holder);
             let sent_len = command.action.meta().map_or(0, Meta::size);

@@ -34,6 +34,7 @@ impl Table {
                 events.change_sets.extend(new_events.change_sets);
                 events.leases.extend(new_events.leases);
                 events.ended_waits.extend(new_events.ended_waits);
+                events.new_waits.extend(new_events.new_waits);
                 events.replaced_large_bytes += new_events.replaced_large_bytes;
             }
             Err((rejected, rejection)) => results.extend((0..write.commands.len()).map(|index| {

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedKey, PackedMap, name_prefix};
 use super::{Events, Table};
-use crate::command::Write;
+use crate::command::{Author, Command, Write};
 
 /// Maximum number of records of one name.
-const RECORDS_PER_NAME_MAX: usize = 32;
+pub(super) const RECORDS_PER_NAME_MAX: usize = 32;
 /// Maximum bytes of all records. Clients cannot free this memory, so it counts towards no
 /// credential's limit.
 const HISTORY_BYTES_MAX: usize = 4 << 20;
@@ -53,21 +53,35 @@ pub(super) struct Origin<'a> {
     /// The reason of the deletions that the command itself makes. Any others are left over from the
     /// end of a large lease, which is not recorded.
     reason: EndReason,
+    /// True if the holder has sent the command after its deadline.
+    is_late: bool,
+    /// The leases that were asked to yield and may end here, each with the client that asked.
+    yielded: Vec<(LeaseId, Author)>,
 }
 
 impl Origin<'_> {
-    pub fn expiry(at: UnixMillis) -> Self {
-        Self { at, credential: None, holder_of: None, reason: EndReason::LeaseExpired }
-    }
+    fn cause(&self, entry: &Entry) -> EndCause {
+        let has_expired = self.reason == EndReason::LeaseExpired;
+        let asker = self.yielded.iter().find(|(lease, _)| entry.lease.as_ref() == Some(lease));
 
-    fn kind(&self, entry: &Entry) -> EndKind {
-        if self.reason == EndReason::LeaseExpired {
-            EndKind::Expiry
-        } else if self.holder_of == entry.lease {
-            EndKind::Release
+        let (kind, credential) = if !has_expired && self.holder_of != entry.lease {
+            (EndKind::Intervention, self.credential)
+        } else if let Some((_, asker)) = asker {
+            (EndKind::Intervention, asker.credential.as_ref())
+        } else if has_expired || self.is_late {
+            (EndKind::Expiry, None)
         } else {
-            EndKind::Intervention
-        }
+            (EndKind::Release, self.credential)
+        };
+        EndCause { kind, credential: credential.cloned() }
+    }
+}
+
+impl EndRecord {
+    pub(super) fn past_grant(self, token: u64) -> PastGrant {
+        let Self { owner, since, until, reason, kind, credential, .. } = self;
+        let cause = EndCause { kind, credential };
+        PastGrant { owner, token: Token::Cp(token), since, until, reason, cause }
     }
 }
 
@@ -116,18 +130,35 @@ impl History {
 impl Table {
     /// Returns the origin of a command, if the log has it. Call this before applying the command,
     /// which may end the lease.
-    pub(super) fn origin<'a>(
-        &self,
-        write: &'a Write,
-        action: &Action,
-        at: UnixMillis,
-    ) -> Option<Origin<'a>> {
+    pub(super) fn origin<'a>(&self, write: &'a Write, command: &Command) -> Option<Origin<'a>> {
         let credential = write.author.as_ref()?.credential.as_ref();
-        let reason = match action {
+        let reason = match command.action {
             Action::RevokeLease { .. } => EndReason::LeaseRevoked,
             _ => EndReason::Given,
         };
-        Some(Origin { at, credential, holder_of: self.holder_of(write, action), reason })
+        let holder_of = self.holder_of(write, &command.action);
+        let yielded = |id: &LeaseId| Some((id.clone(), self.leases.get(id)?.yielded_to?));
+        Some(Origin {
+            at: command.at,
+            credential,
+            yielded: holder_of.iter().filter_map(yielded).collect(),
+            holder_of,
+            reason,
+            is_late: command.options.is_late,
+        })
+    }
+
+    /// Returns the origin of the expiry of the leases with these numbers, before it is applied.
+    pub(super) fn origin_of_expiry(&self, numbers: &[u64], at: UnixMillis) -> Origin<'static> {
+        let leases = numbers.iter().filter_map(|number| self.leases.numbered(*number));
+        Origin {
+            at,
+            credential: None,
+            holder_of: None,
+            reason: EndReason::LeaseExpired,
+            is_late: false,
+            yielded: leases.filter_map(|(id, lease)| Some((id, lease.yielded_to?))).collect(),
+        }
     }
 
     /// Returns the lease whose holder has sent a command, as far as the table can tell.
@@ -187,14 +218,15 @@ impl Table {
                     continue;
                 };
 
+                let EndCause { kind, credential } = origin.cause(entry);
                 let record = EndRecord {
                     owner: owner.clone(),
                     since: entry.since,
                     until: origin.at,
                     revision,
                     reason,
-                    kind: origin.kind(entry),
-                    credential: origin.credential.cloned(),
+                    kind,
+                    credential,
                 };
                 self.history.add(name, token, &record);
                 if let Some(cause) = cause {
@@ -208,17 +240,12 @@ impl Table {
     /// Returns the current entry of a name, and its past grants.
     pub fn history(&self, name: &Name) -> NameHistory {
         let records = self.history.records.page(&name_prefix(name), &Page::default());
-        let past = records.map(|((_, token), record)| PastGrant {
-            owner: record.owner,
-            token: Token::Cp(token),
-            since: record.since,
-            until: record.until,
-            reason: record.reason,
-            cause: EndCause { kind: record.kind, credential: record.credential },
-        });
-        let mut current = self.name(name).filter(|entry| !entry.lingering);
+        let past = records.map(|((_, token), record)| record.past_grant(token)).collect();
+
+        let mut current = self.name(name);
         current.iter_mut().for_each(|entry| entry.meta.omit_if_large());
-        NameHistory { past: past.collect(), current }
+        let lingering = current.take_if(|entry| entry.lingering);
+        NameHistory { past, current, lingering }
     }
 
     /// Checks that each record has its own row in the index, and that no later record can take it.

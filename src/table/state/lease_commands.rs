@@ -248,15 +248,23 @@ impl Table {
         &self.leases.ending
     }
 
-    /// Returns the lease if it is live and was created by the credential `by`. With `None`, any
-    /// live lease is returned.
+    /// Returns the lease if a client may renew it: it is live, has not been asked to yield, and was
+    /// created by the credential `by`. `None` stands for any credential.
     pub fn renewable(
         &self,
         lease: &LeaseId,
         by: Option<&CredentialName>,
     ) -> Result<LeaseFacts, Rejection> {
-        let live = self.leases.usable(lease)?;
-        if live.may_change(by) { Ok(live.facts(self.ticks)) } else { Err(Rejection::LeaseForeign) }
+        match self.leases.usable(lease)? {
+            live if !live.may_change(by) => Err(Rejection::LeaseForeign),
+            Lease { yielded_to: Some(_), .. } => Err(Rejection::LeaseYielded),
+            live => Ok(live.facts(self.ticks)),
+        }
+    }
+
+    /// Returns the lease unless it has ended.
+    pub fn live_lease(&self, lease: &LeaseId) -> Option<LeaseFacts> {
+        Some(self.leases.usable(lease).ok()?.facts(self.ticks))
     }
 
     /// Returns the response to a keep-alive of a live lease. `tokens` are the fencing tokens that

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Grant;
 use super::packed::{PackedKey, PackedMap};
-use crate::command::{EXPIRE_RELEASES_MAX, LINGER_TICK_MS};
+use crate::command::{Author, EXPIRE_RELEASES_MAX, LINGER_TICK_MS};
 
 /// The number of ended leases that the table remembers, to tell them from leases that never
 /// existed.
@@ -89,6 +89,8 @@ pub struct Lease {
     pub end: Option<LeaseEnd>,
     /// The ticks of the table at that end, and 0 before it.
     pub end_tick: u64,
+    /// The client that has asked the holder to yield, if any (protocol C26).
+    pub yielded_to: Option<Author>,
 }
 
 impl Lease {
@@ -105,6 +107,7 @@ impl Lease {
             terms: None,
             end: None,
             end_tick: 0,
+            yielded_to: None,
         }
     }
 
@@ -128,8 +131,13 @@ impl Lease {
         self.terms.as_ref()?.heir.as_ref()
     }
 
-    pub fn info(&self, id: &LeaseId) -> LeaseInfo {
-        LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
+    /// Returns the lease as clients see it, in a table that has counted this many ticks.
+    pub fn info(&self, id: &LeaseId, ticks: u64) -> LeaseInfo {
+        LeaseInfo {
+            yielded: self.yielded_to.is_some(),
+            lingers_ms: self.end.map(|_| self.facts(ticks).ttl_ms),
+            ..LeaseInfo::new(id.clone(), self.ttl_ms, self.credential.clone())
+        }
     }
 
     /// Returns whether a client may renew or revoke the lease. If `by` is a credential, it must be
@@ -351,9 +359,17 @@ impl Leases {
     pub fn admit(&self, id: Option<&LeaseId>, key: impl FnOnce() -> Key) -> Result<(), Rejection> {
         let Some(id) = id else { return Ok(()) };
         let lease = self.usable(id)?;
-        if lease.terms.is_some() && lease.entries >= LINGERING_ENTRIES_MAX && !self.binds(id, key())
-        {
-            return Err(Rejection::LeaseFull);
+        let rejection = if lease.yielded_to.is_some() {
+            Rejection::LeaseYielded
+        } else if lease.terms.is_some() && lease.entries >= LINGERING_ENTRIES_MAX {
+            Rejection::LeaseFull
+        } else {
+            return Ok(());
+        };
+
+        // The entries that the lease already has can still be changed.
+        if !self.binds(id, key()) {
+            return Err(rejection);
         }
         Ok(())
     }

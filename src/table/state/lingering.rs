@@ -14,8 +14,8 @@
 //! so that the next leader knows how much of that time has certainly passed.
 
 use quorate_api::{
-    Change, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId, LeaseTerms, Outcome, Owner,
-    Rejection, UnixMillis,
+    Change, CredentialName, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId, LeaseTerms, Outcome,
+    Owner, Rejection, UnixMillis,
 };
 
 use super::leases::{Key, LINGER_TIMER, Lease, LeaseEnd};
@@ -41,7 +41,7 @@ impl Table {
         }
         let new = Lease { terms: Some(terms.clone()), ..lease.clone() };
         self.leases.live.insert(id, &new);
-        self.charges.change_terms(id, &lease, &new);
+        self.charges.change_lease(id, &lease, &new);
         outcome
     }
 
@@ -115,6 +115,26 @@ impl Table {
         changes.extend(Self::update(before.entry(holder.clone()), after.entry(holder), reason));
     }
 
+    /// Ends the lingering of a lease that has no names, and returns whether it did. Names are
+    /// spared, because their delay protects them from a holder that is still at work.
+    pub(super) fn cut_lingering_short(
+        &mut self,
+        id: &LeaseId,
+        by: Option<&CredentialName>,
+        at: UnixMillis,
+        events: &mut Events,
+    ) -> bool {
+        let Some(lease) = self.leases.get(id) else { return false };
+
+        // Names precede members.
+        let has_names = matches!(self.leases.keys(lease.number, None).next(), Some(Key::Name(_)));
+        if lease.end.is_none() || has_names || !lease.may_change(by) {
+            return false;
+        }
+        self.end_lingering(lease.number, at, events);
+        true
+    }
+
     /// Passes the names of a lease that lingers to its heir, and deletes the lease with the rest.
     pub(super) fn end_lingering(&mut self, number: u64, at: UnixMillis, events: &mut Events) {
         let Some((id, Lease { terms: Some(terms), end: Some(end), .. })) =
@@ -133,6 +153,7 @@ impl Table {
                     superseded: None,
                     changed: self.revision + 1,
                     since: at,
+                    updated: None,
                     state: GrantState::Shown,
                     ..grant
                 };

@@ -22,14 +22,18 @@
 //! - [`lease_commands`], [`leases`]: creating and ending leases, and their indexes
 //! - [`lingering`]: leases that keep their entries after their end
 //! - [`queues`]: waiting for a name
+//! - [`semaphores`]: who has a permit
+//! - [`yields`]: asking a holder to give its lease up
 //! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`history`]: who has held a name, and why that ended
 //! - [`charges`], [`growth`]: how much memory each credential uses, and a write can add
 //! - [`queries`]: read-only queries
+//! - [`description`]: the holders, waiters and history of a name together
 //! - [`sections`]: the table as plain rows, for snapshots
 //! - [`shared`], [`packed`], [`rows`]: the maps that hold all this, whose clones are O(1)
 
 mod charges;
+mod description;
 mod groups;
 mod growth;
 mod guards;
@@ -43,7 +47,9 @@ mod queries;
 mod queues;
 mod rows;
 mod sections;
+mod semaphores;
 mod shared;
+mod yields;
 
 #[cfg(test)]
 mod tests;
@@ -53,7 +59,7 @@ use std::sync::Arc;
 
 use charges::{Charges, with_overhead};
 use groups::Groups;
-use history::{History, Origin};
+use history::History;
 use lease_commands::Release;
 use leases::Leases;
 use queues::Queues;
@@ -68,6 +74,7 @@ use crate::command::{Command, CommandResult, LogCommand, Write};
 use crate::credentials::ClusterCredentials;
 
 pub use charges::entry_bytes;
+pub use description::DescribedParts;
 pub use growth::GROWTH_FACTOR_MAX;
 pub use history::EndRecord;
 pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
@@ -75,6 +82,7 @@ pub use lingering::is_linger_timer;
 pub use queries::QueryScope;
 pub use queues::{Turn, Waiter};
 pub use sections::{RemovedNodes, Row, Section, SnapshotContent, TableBuilder};
+pub use semaphores::{Place, Places, Standing, limit_of, queue_of, semaphore_of};
 
 /// The highest revision of a valid table, so that later revisions cannot overflow.
 const REVISION_MAX: u64 = 1 << 63;
@@ -135,6 +143,8 @@ pub struct Grant {
     /// so that all replicas store the same values.
     pub node: NodeId,
     pub since: UnixMillis,
+    /// The time of the last update, if there was one and its command had cluster version 5.
+    pub updated: Option<UnixMillis>,
     pub state: GrantState,
 }
 
@@ -190,6 +200,8 @@ pub struct Events {
     pub leases: Vec<LeaseEvent>,
     /// The tickets of the waiters that have left their queues, with or without the name.
     pub ended_waits: Vec<u64>,
+    /// The names whose queues have gained a waiter.
+    pub new_waits: Vec<Name>,
     /// The bytes of large metadata that the changes have replaced or deleted. The change sets omit
     /// it, but an older clone of the table keeps it in memory.
     pub replaced_large_bytes: usize,
@@ -291,12 +303,14 @@ impl Table {
                 }
             }
             LogCommand::Expire { leases, at } => {
+                let origin = at.map(|at| self.origin_of_expiry(leases, at));
+
                 // A waiter whose lease expires in this step must not get a name first.
                 for number in leases {
                     self.expire(*number, at.unwrap_or_default(), events);
                 }
-                if let Some(at) = at {
-                    self.record_ends(first_set, &Origin::expiry(*at), events);
+                if let Some(origin) = origin {
+                    self.record_ends(first_set, &origin, events);
                 }
                 self.serve_queues(first_set, *at, events);
                 after_step(events);
@@ -353,7 +367,7 @@ impl Table {
     ) {
         for command in &write.commands {
             let change_sets_before = events.change_sets.len();
-            let origin = self.origin(write, &command.action, command.at);
+            let origin = self.origin(write, command);
             let outcome = match (fenced, &command.action) {
                 // Deleting what has gone with its lease still succeeds, and changes nothing.
                 (Some(Rejection::LeaseExpired), Action::RevokeLease { .. }) => {
@@ -441,7 +455,7 @@ impl Table {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
                 let grant = self.new_grant(command, meta, lease);
-                self.register(name, owner, grant, condition, events)
+                self.register(name, owner, grant, condition, command.recorded_time(), events)
             }
             Action::Unregister { name, token } => self.unregister(name, *token, events),
             Action::Join { group, member, meta, lease } => {
@@ -449,7 +463,7 @@ impl Table {
                 if command.options.hides_member {
                     grant.state = GrantState::Hidden;
                 }
-                self.join(group, member, grant, events)
+                self.join(group, member, grant, command.recorded_time(), events)
             }
             Action::Leave { group, member, token } => self.leave(group, member, *token, events),
             Action::CreateLease { lease, ttl_ms, credential } => {
@@ -461,9 +475,19 @@ impl Table {
                 }
             }
             Action::RevokeLease { lease, by } => {
+                if let Some(request) = &command.options.yields {
+                    return self.ask_to_yield(lease, request, events);
+                }
+
                 let release =
                     if command.options.defers_release { Release::Later } else { Release::Now };
-                self.revoke_lease(lease, by.as_ref(), release, command.at, events)
+                let outcome = self.revoke_lease(lease, by.as_ref(), release, command.at, events);
+                if command.options.ends_lingering
+                    && self.cut_lingering_short(lease, by.as_ref(), command.at, events)
+                {
+                    return Outcome::Ended(DeleteOutcome::Now);
+                }
+                outcome
             }
         }
     }
@@ -478,6 +502,7 @@ impl Table {
             changed: self.revision + 1,
             node: command.node,
             since: command.at,
+            updated: None,
             state: GrantState::Shown,
         }
     }

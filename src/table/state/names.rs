@@ -23,7 +23,7 @@
 
 use quorate_api::{
     Change, Condition, DeleteOutcome, EndReason, Entry, Holder, Name, Outcome, Owner, Rejection,
-    Revision, Token,
+    Revision, Token, UnixMillis,
 };
 
 use super::leases::Key;
@@ -37,7 +37,7 @@ impl Table {
     }
 
     /// Returns the grant of a name, unless its lease is ending.
-    fn name_grant(&self, name: &Name) -> Option<(Owner, Grant)> {
+    pub(super) fn name_grant(&self, name: &Name) -> Option<(Owner, Grant)> {
         let (owner, grant) = self.names.get(name)?;
         // The key is built lazily, because it is needed only while some lease is ending.
         let is_visible = self.leases.is_visible(grant.lease.as_ref(), || Key::Name(name.clone()));
@@ -45,13 +45,14 @@ impl Table {
     }
 
     /// Registers a name if the condition holds. `new` is the grant to store if the name gets a new
-    /// one. An update takes only its metadata and revision.
+    /// one. An update takes only its metadata and revision, and the time `updated`.
     pub(super) fn register(
         &mut self,
         name: &Name,
         owner: &Owner,
         mut new: Grant,
         condition: &Condition,
+        updated: Option<UnixMillis>,
         events: &mut Events,
     ) -> Outcome {
         let held = self.name_grant(name);
@@ -81,7 +82,7 @@ impl Table {
             && *condition != Condition::Takeover
         {
             return match self.check_update(name, grant, condition) {
-                Ok(()) => self.update_name(name, owner, grant, new, events),
+                Ok(()) => self.update_name(name, owner, grant, Grant { updated, ..new }, events),
                 Err(rejection) => Outcome::Rejected(rejection),
             };
         }
@@ -141,7 +142,8 @@ impl Table {
             current.changed,
             new.changed
         );
-        let grant = Grant { meta: new.meta, changed: new.changed, ..current.clone() };
+        let Grant { meta, changed, updated, .. } = new;
+        let grant = Grant { meta, changed, updated, ..current.clone() };
         let entry = grant.entry(previous.holder.clone());
         self.names.insert(name, (owner.clone(), grant));
 

@@ -20,7 +20,7 @@ use super::{Grant, GrantState, Table};
 /// The parts of the table that a query returns beyond the ordinary ones.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueryScope {
-    /// True to include hidden members, and the status of a lease that lingers.
+    /// True to include hidden members, and leases that linger.
     pub hidden: bool,
     /// Whether to return large metadata. By default, only a lookup does.
     pub large_meta: Option<bool>,
@@ -45,7 +45,7 @@ impl Table {
             Query::Members { group, page, node } => self.list_members(group, page, *node, hidden),
             Query::Groups { page } => self.list_groups(page, hidden),
             Query::Lease { lease, page } => self.lease_status(lease, page, hidden),
-            Query::Leases { page, of } => self.list_leases(page, of.as_ref()),
+            Query::Leases { page, of } => self.list_leases(page, of.as_ref(), hidden),
         };
 
         // Large metadata has already counted towards the page, which bounds the work for it.
@@ -92,7 +92,13 @@ impl Table {
         QueryResult::entries(rows, page.limit)
     }
 
-    fn is_listed(&self, group: &Group, member: &Member, grant: &Grant, hidden: bool) -> bool {
+    pub(super) fn is_listed(
+        &self,
+        group: &Group,
+        member: &Member,
+        grant: &Grant,
+        hidden: bool,
+    ) -> bool {
         (hidden || grant.state == GrantState::Shown) && self.is_member_visible(group, member, grant)
     }
 
@@ -139,17 +145,27 @@ impl Table {
 
         // Except in stale reads, the registry replaces this with the time on the leader's timer.
         let expires_in_ms = if lease.end.is_some() { 0 } else { lease.ttl_ms };
-        QueryResult::Lease(LeaseStatus { info: lease.info(id), expires_in_ms, entries, next })
+        QueryResult::Lease(LeaseStatus {
+            info: lease.info(id, self.ticks),
+            expires_in_ms,
+            entries,
+            next,
+        })
     }
 
-    /// Lists the live leases, optionally only those of one credential.
-    fn list_leases(&self, page: &Page, credential: Option<&CredentialName>) -> QueryResult {
+    /// Lists the leases, optionally only those of one credential.
+    fn list_leases(
+        &self,
+        page: &Page,
+        credential: Option<&CredentialName>,
+        hidden: bool,
+    ) -> QueryResult {
         // Filter before paginating, or `next` could reveal a lease of another credential.
         let rows = self
             .leases
             .page(page)
-            .filter(|(_, lease)| lease.end.is_none())
-            .map(|(id, lease)| lease.info(&id))
+            .filter(|(_, lease)| hidden || lease.end.is_none())
+            .map(|(id, lease)| lease.info(&id, self.ticks))
             .filter(|info| credential.is_none() || info.credential.as_ref() == credential)
             .map(|info| (info.lease.clone(), Some(info)));
 

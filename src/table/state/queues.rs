@@ -183,6 +183,7 @@ impl Table {
             ticket
         } else if self.queues.tickets.count_within(&lease.to_be_bytes()) < WAITERS_PER_LEASE_MAX {
             self.add_revision(Vec::new(), events);
+            events.new_waits.push(name.clone());
             self.revision
         } else {
             return Rejection::NameTaken { current };
@@ -258,6 +259,7 @@ impl Table {
             changed: self.revision + 1,
             node,
             since: at.unwrap_or(since),
+            updated: None,
             state: GrantState::Shown,
         };
         self.grant_name(name, &owner, grant, events);

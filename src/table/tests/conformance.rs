@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use quorate_api::memory::{Growth, TableAccount};
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Change, Condition, Entry, Guard, Holder, LARGE_META_LEN_MAX, LeaseTerms,
-    META_LEN_MAX, Meta, Page, Query, QueryResult, Revision, Token, UnixMillis,
+    Action, BATCH_LEN_MAX, Change, Condition, Entry, Guard, Holder, LARGE_META_LEN_MAX, LeaseInfo,
+    LeaseTerms, META_LEN_MAX, Meta, Page, Query, QueryResult, Revision, Token, UnixMillis, write,
 };
 use test_kit::allocations::{Recording, freed_by_dropping, largest_allocation};
 use test_kit::{text, variants};
@@ -17,7 +17,9 @@ use super::inputs::{KEYS, LEASES, meta_of_len, random_log};
 use super::model::{Key, Model};
 use crate::command::{ActionOptions, Command, Dependence, LogCommand, Write};
 use crate::proposal::Proposal;
-use crate::state::{Events, GROWTH_FACTOR_MAX, QueryScope, Row, Section, Table, entry_bytes};
+use crate::state::{
+    DescribedParts, Events, GROWTH_FACTOR_MAX, QueryScope, Row, Section, Table, entry_bytes,
+};
 
 #[global_allocator]
 static ALLOCATOR: Recording<System> = Recording(System);
@@ -102,7 +104,18 @@ impl Pair {
             let members = listed.iter().filter(|it| matches!(it.holder, Holder::Member(..)));
             assert_eq!(groups.iter().map(|it| it.count).sum::<u64>(), members.count() as u64);
 
+            let QueryResult::Leases { leases, .. } =
+                table.query_in(&Query::Leases { page: page(), of: None }, scope)
+            else {
+                panic!("leases are listed")
+            };
+            let expected = model.leases(hidden, model.revision());
+            assert!(leases.iter().map(|it| &it.lease).eq(expected.map(|it| &it.lease)));
+
             for id in LEASES.map(text) {
+                let renewable = model.renewable(&id, None, model.revision());
+                assert_eq!(table.renewable(&id, None).err(), renewable.err());
+
                 let revision = model.revision();
                 let expected = match model.lingering_lease(&id, revision) {
                     Some(info) if hidden => Ok(info),
@@ -110,7 +123,9 @@ impl Pair {
                 };
                 match table.query_in(&Query::Lease { lease: id.clone(), page: page() }, scope) {
                     QueryResult::Lease(status) => {
-                        assert_eq!(Ok(&status.info), expected);
+                        let lingers = model.lingering_lease(&id, revision).is_some();
+                        assert_eq!(status.info.lingers_ms.is_some(), lingers);
+                        assert_eq!(Ok(&LeaseInfo { lingers_ms: None, ..status.info }), expected);
                         assert!(status.entries.iter().eq(model.entries_of(&id, revision)));
                     }
                     other => assert_eq!(other, QueryResult::Rejected(expected.unwrap_err())),
@@ -131,6 +146,29 @@ impl Pair {
         assert_eq!(timers, Vec::from_iter(model.timers()));
         let lingering = timers.iter().filter(|(number, _)| crate::is_linger_timer(*number));
         assert_eq!(table.lingering_len(), lingering.count() as u64);
+    }
+
+    /// Compares the description of each name with its entry and its queue.
+    fn compare_descriptions(&self) {
+        let Self { table, model } = self;
+        let parts = DescribedParts { queue: None, shards: None, workers: None };
+        for name in KEYS {
+            let described = table.describe(&text(name), &parts, UnixMillis(0));
+            let key = Key::Name(name.to_owned());
+
+            let holder = model.entry(&key, model.revision()).map(|entry| {
+                let changed_at = model.changed_at(entry).map(|at| write::time(at).to_string());
+                (Some(entry.token.to_string()), changed_at, entry.lingering)
+            });
+            let holders = described.holders.into_iter();
+            let holders = holders.map(|it| (it.token, it.changed_at, it.lingering));
+            assert_eq!(Vec::from_iter(holders), Vec::from_iter(holder));
+
+            let waiters = model.waiters().iter().filter(|it| Key::of(&it.holder) == key);
+            assert!(
+                described.waiters.iter().map(|it| &it.owner).eq(waiters.map(Entry::holder_text))
+            );
+        }
     }
 
     /// Returns the bytes that are without a lease, or will be so without any further admission.
@@ -216,6 +254,7 @@ fn the_table_gives_the_results_events_and_reads_of_the_model() {
     for_each_step(|pair, log_command| {
         pair.apply(log_command);
         pair.compare_state();
+        pair.compare_descriptions();
     });
 }
 

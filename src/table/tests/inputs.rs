@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use test_kit::text;
 
-use crate::command::{ActionOptions, Author, Command, LogCommand, Write};
+use crate::command::{ActionOptions, Author, Command, LogCommand, Write, Yield};
 use crate::credentials::CredentialEdit;
 use crate::state::{Events, Table};
 
@@ -79,7 +79,10 @@ impl Inputs {
             }
             3 | 4 => LogCommand::Tick,
             5 if self.one_in(4) => LogCommand::Credentials(vec![CredentialEdit::Generation(7)]),
-            _ => LogCommand::Writes(self.several(&[1, 1, 1, 1, 3], Self::write)),
+            _ => {
+                let has_version_5 = !self.one_in(4);
+                LogCommand::Writes(self.several(&[1, 1, 1, 1, 3], |it| it.write(has_version_5)))
+            }
         }
     }
 
@@ -99,12 +102,18 @@ impl Inputs {
         (self.table.revision() + 2).saturating_sub(self.random.random_range(0..10))
     }
 
-    fn write(&mut self) -> Write {
+    fn write(&mut self, has_version_5: bool) -> Write {
         let is_batch = self.one_in(4);
         let actions = if is_batch {
             self.several(&[2, 3, 6], Self::entry_action)
         } else {
             vec![self.action()]
+        };
+        let yields = match &actions[..] {
+            [Action::RevokeLease { lease, .. }] if has_version_5 && self.one_in(2) => {
+                Some(self.yield_of(lease))
+            }
+            _ => None,
         };
         let options = ActionOptions {
             keeps_metadata: self.one_in(4),
@@ -112,6 +121,10 @@ impl Inputs {
             hides_member: self.one_in(3),
             terms: self.maybe(2, Self::terms),
             defers_release: self.one_in(3),
+            yields,
+            ends_lingering: has_version_5 && self.one_in(3),
+            is_late: has_version_5 && self.one_in(4),
+            records_time: has_version_5,
             detaches_member: self.one_in(20),
         };
         let command =
@@ -128,6 +141,14 @@ impl Inputs {
             }),
             first_revision: (!self.one_in(4)).then_some(FIRST_REVISION),
         }
+    }
+
+    /// Returns the request to yield a grant, which usually belongs to this lease.
+    fn yield_of(&mut self, lease: &LeaseId) -> Yield {
+        let mut entries = KEYS.iter().filter_map(|key| self.table.name(&text(key)));
+        let held = entries.find(|entry| entry.lease.as_ref() == Some(lease));
+        let Token::Cp(token) = self.token(&held) else { unreachable!() };
+        Yield { token, asker: Author { credential: self.maybe(2, Self::credential) } }
     }
 
     fn terms(&mut self) -> LeaseTerms {
@@ -148,13 +169,15 @@ impl Inputs {
     }
 
     fn action(&mut self) -> Action {
-        match self.random.random_range(0..12) {
+        match self.random.random_range(0..13) {
             0..3 => Action::CreateLease {
                 lease: if self.one_in(40) { None } else { Some(self.lease()) },
                 ttl_ms: if self.one_in(10) { 2_000 } else { 1_000 },
                 credential: if self.one_in(10) { None } else { Some(self.credential()) },
             },
-            3 => Action::RevokeLease { lease: self.lease(), by: self.maybe(4, Self::credential) },
+            3 | 4 => {
+                Action::RevokeLease { lease: self.lease(), by: self.maybe(4, Self::credential) }
+            }
             _ => self.entry_action(),
         }
     }

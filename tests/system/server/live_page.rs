@@ -12,7 +12,7 @@ use quorate_api::Permissions;
 use quorate_server::{Rights, create_credential};
 use serde_json::{Value, json};
 use test_support::browser::{BROWSERS, Browser};
-use test_support::nodes::{Nodes, http, quorate, stderr};
+use test_support::nodes::{Nodes, http, http_with, quorate, stderr};
 use test_support::{temporary, until};
 
 use super::dev::{Dev, free_ports};
@@ -559,6 +559,19 @@ async fn the_history_of_a_name_has_the_words_of_the_command_and_needs_no_mouse()
     for row in &rows {
         assert!(words.contains(&row[1..5].join(" ")), "{row:?} is not in {printed}");
     }
+
+    // The holder, its metadata and its waiter are shown, and so is the request to yield.
+    let lease = json!({ "lease": "w", "ttl_ms": LONG_TTL_MS });
+    call_from_page(&browser, "POST", "/v1/cp/leases", lease).await;
+    let wait = format!("Authorization: Bearer {}\r\nQuorate-Wait: 0\r\n", credential.token);
+    let waiter = json!({ "owner": "fay", "lease": "w", "meta": { "at": HOSTILE } }).to_string();
+    assert_eq!(http_with(nodes.http_port(0), "PUT", &path, &wait, &waiter).unwrap().status, 409);
+    call_from_page(&browser, "POST", &format!("{path}/yield"), Value::Null).await;
+    wait_for_text(&browser, "participants", "of ops: asked to yield, expires in").await;
+    let cells = "[...byId('participants').rows].map(({ cells }) => \
+        [0, 2, 7].map((at) => cells[at].textContent))";
+    let waiter = json!(["waits", "fay", json!({ "at": HOSTILE }).to_string()]);
+    assert_eq!(browser.eval(cells).await, json!([["holds", "erin", "{}"], waiter]));
 
     // The bars follow each other in time, and that of the current grant grows.
     let bars = "[...document.querySelectorAll('.grant-bar')].map((bar) => \

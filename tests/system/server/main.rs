@@ -54,6 +54,7 @@ mod large_pages;
 mod lingering;
 mod live_page;
 mod lock;
+mod lock_api;
 #[cfg(target_os = "linux")]
 mod lock_guard;
 #[cfg(target_os = "linux")]

@@ -68,6 +68,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     }
     let (actions, guards) = read_batch(&request, body, &action)?;
     let is_guarded = guards.is_some();
+    let action = ActionOptions { is_late: request.is_late()?, ..action };
     let rules = WriteRules { epoch: request.read_epoch(&actions)?, guards, action };
     request.check_large_meta(&actions)?;
     let retry = Retry::for_actions(&actions, &rules);

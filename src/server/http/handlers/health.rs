@@ -141,6 +141,8 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         watches: context.streams.open_count(StreamKind::Watch),
         inboxes: context.streams.open_count(StreamKind::Inbox),
         waits: context.streams.open_count(StreamKind::Wait),
+        permit_waits: context.streams.open_count(StreamKind::Permit),
+        queued_waiters: request.service().waiters_len(),
         lists: context.streams.open_count(StreamKind::List),
         streams_max: context.state.max_streams,
     };

@@ -79,7 +79,7 @@ fn list_route() -> Route {
         .description("Lists your own leases. An admin sees all leases.")
         .params(&[LIMIT, AFTER])
         .params(LIST_OPTIONS)
-        .params(&[WHOLE])
+        .params(&[HIDDEN, WHOLE])
         .json_response::<LeasesBody>(200, "One page, or the whole list.")
         .problems(&[REGISTRY_FAILURES])
 }
@@ -222,6 +222,7 @@ fn revoke_all_route() -> Route {
             "revoke_leases_of",
             "Revokes a page of the leases of a credential. For admins.",
         )
+        .description("A lease without names does not linger, or stops doing so.")
         .params(&[CREDENTIAL, AFTER, TIMEOUT])
         .json_response::<RevokedLeasesBody>(
             200,

@@ -3,7 +3,7 @@
 //!
 //! - For both modes: [`names`], [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`],
 //!   [`messages`]
-//! - For requests that wait for a name: [`waiting`]
+//! - For `cp`: [`locks`], [`waiting`], [`semaphores`]
 //! - For the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`], [`page`]
 
 pub mod batch;
@@ -12,11 +12,13 @@ pub mod credentials;
 pub mod groups;
 pub mod health;
 pub mod leases;
+pub mod locks;
 pub mod lookup;
 pub mod messages;
 pub mod names;
 pub mod nodes;
 pub mod page;
 pub mod relay;
+pub mod semaphores;
 pub mod waiting;
 pub mod watch;

@@ -18,8 +18,8 @@
 //! `GET /changed` lets a client with a cache ask whether names have changed, without reading them.
 
 use quorate_api::{
-    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, HistoryBody, IfMatch,
-    InvalidCondition, META_LEN_MAX, Mode, Name, NameSelection, NamesBody, Query, RegisterBody,
+    Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
+    META_LEN_MAX, NameSelection, NamesBody, Query, RegisterBody,
 };
 
 use super::waiting::WAIT;
@@ -60,14 +60,7 @@ pub const CONDITION_REJECTIONS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists, Code::GuardFailed];
 
 pub fn routes() -> Vec<Route> {
-    vec![
-        list_route(),
-        whereis_route(),
-        register_route(),
-        unregister_route(),
-        history_route(),
-        changed_route(),
-    ]
+    vec![list_route(), whereis_route(), register_route(), unregister_route(), changed_route()]
 }
 
 fn list_route() -> Route {
@@ -211,31 +204,6 @@ async fn unregister(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_command().await?;
     let action = Action::Unregister { name: request.path_param(&NAME)?, token: params.token()? };
     request.execute(action, options).await
-}
-
-fn history_route() -> Route {
-    Route::get("/names/{name}/history", history)
-        .named("names", "history", "`cp`: returns who has held a name, and why that ended.")
-        .description("Only grants that had a lease are recorded.")
-        .params(&[NAME])
-        .params(LIST_OPTIONS)
-        .json_response::<HistoryBody>(200, "The past grants, and the current one.")
-        .problems(&[REGISTRY_FAILURES])
-}
-
-async fn history(request: HttpRequest) -> HandlerResult {
-    let (options, _) = request.read_query()?;
-    let name = request.path_param::<Name>(&NAME)?;
-    request.caller().check_read(name.as_str())?;
-
-    if request.mode == Mode::Ap {
-        return Err(RequestError::malformed(
-            "only cp keeps a history, because ap has no order of grants: watch the name instead",
-        ));
-    }
-
-    let result = request.service().history(request.caller(), &name, &options).await?;
-    Ok(request.query_response_with(result, |history, _| ok_json(&HistoryBody::from(history))))
 }
 
 fn changed_route() -> Route {

@@ -8,19 +8,19 @@ use std::slice;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, Consistency, Mode, Outcome, Query, QueryResult, Rejection, Reply,
-    WAIT_MS_MAX, header,
+    Action, Condition, FailureOutcome, Mode, Outcome, Problem, Rejection, Reply, WAIT_MS_MAX,
+    header,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 use crate::http::params::Param;
 use crate::http::request::HttpRequest;
 use crate::http::request_error::RequestError;
-use crate::http::response::Retry;
+use crate::http::response::{Retry, problem_response};
 use crate::http::route::HandlerResult;
-use crate::http::streams::StreamKind;
+use crate::http::streams::{StreamKind, StreamPermit};
 use crate::limits::Resource;
-use crate::registry::{QueryOptions, QueuedName};
+use crate::registry::QueuedName;
 use crate::service::{WriteOptions, WriteRules};
 
 pub const WAIT: Param = Param::header(
@@ -29,6 +29,9 @@ pub const WAIT: Param = Param::header(
      milliseconds (0 to 60,000) for the grant. After `queued`, repeat the request: the place \
      stays until the lease ends, or until the same request without this header.",
 );
+
+const TOO_MANY_WAITERS: &str = "you have no place in the queue, because the lease already has \
+    1,000 waiters; wait under another lease";
 
 impl HttpRequest {
     /// Reads how long a registration may wait, if it asks to.
@@ -78,49 +81,65 @@ impl HttpRequest {
         self.check_large_meta(slice::from_ref(&action))?;
         let retry = Retry::for_actions(slice::from_ref(&action), &rules);
 
-        // The limit of streams applies before the write, so that its rejection is `not_applied`. It
-        // does not stand in the way of a client that need not wait.
-        let permit = match self.context().streams.acquire(StreamKind::Wait, self.caller()) {
-            Err(error) if self.would_wait(&waiter, options).await? => return Err(error),
-            permit => permit.ok(),
+        // Beyond the limit of streams, a waiter still gets its place, so that it is not overtaken.
+        // Only a repetition is rejected, which changes nothing.
+        let stream = match self.context().streams.acquire(StreamKind::Wait, self.caller()) {
+            Err(error) if self.service().is_queued(self.caller(), &waiter)? => return Err(error),
+            stream => stream.ok(),
         };
 
         let mut result =
             self.service().execute(self.caller(), self.mode, action, rules, options).await?;
 
-        if let Ok(Reply { value: Outcome::Rejected(Rejection::Queued { .. }), revision, .. }) =
-            &result
-            && let Some(mut permit) = permit
-        {
-            drop(self.take_window_permit());
-            self.permit().release(Resource::Requests);
-
-            let turn = self.service().wait_for_turn(self.caller(), &waiter, revision.clone())?;
-            let revocation = self.service().revocation(self.caller());
-            let evicted = permit.ticket.evicted.clone();
-            tokio::select! {
-                biased;
-                () = revocation.wait() => {}
-                outcome = turn => result = outcome,
-                () = sleep(wait) => {}
-                () = evicted.notified() => {}
-                () = permit.server_stopped() => {}
+        match (&result, stream) {
+            (
+                Ok(Reply { value: Outcome::Rejected(Rejection::Queued { .. }), revision, .. }),
+                Some(mut stream),
+            ) => {
+                let turn =
+                    self.service().wait_for_turn(self.caller(), &waiter, revision.clone())?;
+                result =
+                    self.idle(&mut stream, Instant::now() + wait, turn).await.unwrap_or(result);
             }
+            (
+                Ok(
+                    reply @ Reply {
+                        value: Outcome::Rejected(taken @ Rejection::NameTaken { .. }),
+                        ..
+                    },
+                ),
+                _,
+            ) => {
+                let problem = Problem::rejected(taken, Some(FailureOutcome::NotApplied));
+                let problem = Problem { detail: Some(TOO_MANY_WAITERS), ..problem };
+                return Ok(self.reply_response(reply, |_, _| problem_response(&problem)));
+            }
+            _ => {}
         }
         Ok(self.command_response(result, retry))
     }
 
-    /// Returns whether this node's copy shows the name with another owner or lease.
-    async fn would_wait(
+    /// Holds the request as a stream until its `turn` has come. Returns `None` at the time `until`,
+    /// or earlier if the client had better repeat its request.
+    pub async fn idle<T>(
         &self,
-        QueuedName { name, owner, lease }: &QueuedName,
-        options: WriteOptions,
-    ) -> Result<bool, RequestError> {
-        let query = Query::Whereis { name: name.clone(), token: None };
-        let stale = QueryOptions::new(options.deadline, Consistency::Stale);
-        Ok(match self.service().query(self.caller(), self.mode, query, &stale).await? {
-            Ok(Reply { value: QueryResult::Entry(entry), .. }) => !entry.is_held_by(owner, lease),
-            Ok(_) | Err(_) => false,
-        })
+        stream: &mut StreamPermit,
+        until: Instant,
+        turn: impl Future<Output = T>,
+    ) -> Option<T> {
+        drop(self.take_window_permit());
+        self.permit().release(Resource::Requests);
+
+        let revocation = self.service().revocation(self.caller());
+        let evicted = stream.ticket.evicted.clone();
+        tokio::select! {
+            biased;
+            () = revocation.wait() => None,
+            outcome = turn => Some(outcome),
+            () = sleep_until(until) => None,
+            () = self.service().cut_off() => None,
+            () = evicted.notified() => None,
+            () = stream.server_stopped() => None,
+        }
     }
 }

@@ -19,7 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::support::{Scripted, Server, backends, reference, state, state_of, valid_body};
+use super::support::{
+    Scripted, Server, backends, is_only_in_cp, reference, state, state_of, valid_body,
+};
 use crate::cluster::{
     Backup, Cluster, CredentialChangeResult, MembershipChange, MembershipOutcome,
     MembershipRejection,
@@ -106,6 +108,15 @@ impl Registry for Broken {
         _: &Name,
         _: &QueryOptions,
     ) -> Result<Reply<quorate_api::NameHistory>, QueryFailure> {
+        Err(QueryFailure(self.reason().await))
+    }
+
+    async fn describe(
+        &self,
+        _: &Name,
+        _: &quorate_table::DescribedParts,
+        _: &QueryOptions,
+    ) -> Result<Reply<quorate_api::DescriptionBody>, QueryFailure> {
         Err(QueryFailure(self.reason().await))
     }
 
@@ -281,7 +292,9 @@ struct SampleRequest {
 /// Returns a URL for a path template, in which most parameters have the value 1.
 fn sample_url(path: &str, mode: &str) -> String {
     let mut url = path.replace("{mode}", mode).replace("tokens/{id}", "tokens/0123456789ab");
-    for parameter in ["{id}", "{name}", "{group}", "{member}", "{owner}", "{credential}"] {
+    for parameter in
+        ["{id}", "{name}", "{group}", "{member}", "{owner}", "{credential}", "{semaphore}"]
+    {
         url = url.replace(parameter, "1");
     }
 
@@ -307,7 +320,7 @@ async fn routes() -> Vec<SampleRequest> {
                 continue;
             }
 
-            let has_modes = path.contains("{mode}") && !path.ends_with("/history");
+            let has_modes = path.contains("{mode}") && !is_only_in_cp(path);
             let modes: &[&str] = if has_modes { &["cp", "ap"] } else { &["cp"] };
             for mode in modes {
                 let url = sample_url(path, mode);
@@ -351,6 +364,8 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
                 "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
                 // The leases are listed first, so nothing has been revoked yet.
                 "/v1/{mode}/credentials/{credential}/leases" if status == 504 => 503,
+                // The holder could not be read, so it was not asked.
+                "/v1/{mode}/names/{name}/yield" if status == 504 => 503,
                 // The page could not be listed, so no deletion was proposed.
                 "/v1/{mode}/delete-prefix" if status == 504 => 503,
                 _ => status,

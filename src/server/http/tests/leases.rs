@@ -315,7 +315,7 @@ async fn leases_are_read_listed_and_revoked() {
     let (server, cp) = scripted().await;
 
     // One lease is read, with a page of its entries.
-    let info = LeaseInfo { lease: "l".parse().unwrap(), ttl_ms: 5_000, credential: None };
+    let info = LeaseInfo::new("l".parse().unwrap(), 5_000, None);
     let status = LeaseStatus {
         info: info.clone(),
         expires_in_ms: 3,

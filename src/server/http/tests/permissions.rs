@@ -250,6 +250,8 @@ async fn leases_belong_to_the_credential_that_made_them() {
     let reply =
         |value| Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() };
     let info = |id: &str, credential: Option<&str>| LeaseInfo {
+        yielded: false,
+        lingers_ms: None,
         lease: id.parse().unwrap(),
         ttl_ms: 5_000,
         credential: credential.map(|name| name.parse().unwrap()),

@@ -557,9 +557,15 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
         ("POST", "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
         (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,
         ("PUT", "/v1/{mode}/names/{name}") => r#"{"owner":"x"}"#,
+        (_, "/v1/{mode}/semaphores/{semaphore}") => r#"{"owner":"x","limit":2,"lease":"1"}"#,
         (_, path) if path.ends_with("/messages") => r#"{"message":1}"#,
         _ => "",
     }
+}
+
+/// Returns whether `ap` rejects a route that both modes list.
+pub fn is_only_in_cp(path: &str) -> bool {
+    ["/history", "/description", "/yield", "/{semaphore}"].iter().any(|end| path.ends_with(end))
 }
 
 /// Messaging between inboxes in memory, without a registry.

@@ -12,7 +12,9 @@ use quorate_api::{
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::support::{Asked, Scripted, backends, state, valid_body, with_credentials};
+use super::support::{
+    Asked, Scripted, backends, is_only_in_cp, state, valid_body, with_credentials,
+};
 use crate::cluster::MembershipChange;
 use crate::http::{HttpApi, router};
 use crate::registry::{KeepAlive, QueryOptions};
@@ -59,6 +61,8 @@ fn expected_access(method: &str, path: &str) -> RouteAccess {
         ("POST", "/leases/keepalive" | "/leases/{id}/keepalive") => {
             Asked::KeepAlive(KeepAlive { leases: vec![lease], by: nobody, ..KeepAlive::default() })
         }
+        // A credential may revoke its own leases, so the server has to look whose this one is.
+        ("DELETE", "/leases/{id}") => Asked::Query(Query::Lease { lease, page }),
         _ => return RouteAccess::Forbidden,
     };
     RouteAccess::Open(Some(request))
@@ -137,7 +141,7 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
 
                 // The control: the request is valid, and only the credential has stopped it.
                 let admin_status = call(&api, Some(&admin.token), &method, path, prefix).await;
-                let is_for_cp_only = path.ends_with("/history") && prefix.ends_with("/ap");
+                let is_for_cp_only = is_only_in_cp(path) && prefix.ends_with("/ap");
                 let is_rejected = matches!(admin_status, 400..=405 | 422);
                 assert_eq!(is_rejected, is_for_cp_only, "{route}: {admin_status}");
                 reached_by_admin += usize::from(!asked().is_empty() && status == 403);

@@ -25,18 +25,18 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
-    Action, Condition, Consistency, Entry, FailureReason, Holder, KeepAliveReply, LeaseId, Mode,
-    Name, NameHistory, Outcome, Position, Provenance, Query, QueryResult, Rejection, Reply,
-    Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
+    Action, Condition, Consistency, DescriptionBody, Entry, FailureReason, Holder, KeepAliveReply,
+    LeaseId, Mode, Name, NameHistory, Outcome, Position, Provenance, Query, QueryResult, Rejection,
+    Reply, Revision, TTL_MS_MAX, Token, WatchFrom, WatchRequest, injected,
 };
-use quorate_table::{Admission, Events};
+use quorate_table::{Admission, DescribedParts, Events, Table};
 use tokio::time::{Instant, timeout};
 
 use crate::limits::WindowPermit;
 use crate::raft::RaftRegistry;
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions,
-    QueuedName, Registry, WatchFailure, WatchStream,
+    QueuedName, Registry, WatchFailure, WatchStream, WatchedPlace,
 };
 
 /// With `EarlyExpiry`, a lease's TTL is divided by this factor.
@@ -239,6 +239,31 @@ impl Registry for BuggyRegistry {
         queued_at: Revision,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         self.inner.wait_for_turn(waiter, queued_at).await
+    }
+
+    async fn watch_place(
+        &self,
+        name: Name,
+        place: Entry,
+    ) -> Result<Box<dyn WatchedPlace>, FailureReason> {
+        self.inner.watch_place(name, place).await
+    }
+
+    async fn cut_off(&self) {
+        self.inner.cut_off().await
+    }
+
+    fn local_table(&self) -> Option<Table> {
+        self.inner.local_table()
+    }
+
+    async fn describe(
+        &self,
+        name: &Name,
+        parts: &DescribedParts,
+        options: &QueryOptions,
+    ) -> Result<Reply<DescriptionBody>, QueryFailure> {
+        self.inner.describe(name, parts, options).await
     }
 
     async fn query(

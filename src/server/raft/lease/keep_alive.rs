@@ -284,7 +284,7 @@ impl LeaseRenewer {
             clock_changed.borrow_and_update();
             self.view.wait_for(read.index).await.map_err(CommandFailure::NotApplied)?;
 
-            let number = self.view.now().table.renewable(id, None).ok().map(|lease| lease.number);
+            let number = self.view.now().table.live_lease(id).map(|lease| lease.number);
             let read_timer = |timers: &mut LeaseTimers| match number {
                 Some(number) => timers.time_left(number, Instant::now()),
                 None => None,

@@ -123,6 +123,8 @@ enum FrozenRejection {
         #[serde(with = "Frozen")]
         current: Entry,
     },
+    /// Only a cluster of version 5 has this rejection.
+    LeaseYielded,
     #[serde(skip)]
     EpochStale {
         epoch: u64,

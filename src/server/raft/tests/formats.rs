@@ -91,7 +91,8 @@ fn add_frozen<T: Debug + Frozen>(golden: &mut Golden, cases: Vec<(&'static str, 
 #[test]
 fn results_of_version_4_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", 4);
-    let rejections = rejections().into_iter().map(|(label, it)| (label, Outcome::Rejected(it)));
+    let rejections = rejections().into_iter().filter(|(_, it)| *it != Rejection::LeaseYielded);
+    let rejections = rejections.map(|(label, it)| (label, Outcome::Rejected(it)));
     let member = Entry { holder: Holder::Member(text("workers"), text("m")), ..entry() };
     let cases = outcomes()
         .into_iter()
@@ -127,6 +128,7 @@ fn admissions_of_version_5_have_their_golden_bytes_where_version_4_ignores_them(
 
     let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", 5);
     golden.values([("requests with admissions", message)], encode, forward::decode_requests);
+    add_frozen(&mut golden, vec![("Rejection::LeaseYielded", Rejection::LeaseYielded)]);
     golden.check();
 }
 
@@ -356,6 +358,7 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
         GuardFailed => Rejection::GuardFailed { name: text("billing"), current: Some(entry()) },
         Aborted => Rejection::Aborted,
         LeaseFull => Rejection::LeaseFull,
+        LeaseYielded => Rejection::LeaseYielded,
     })
 }
 
@@ -370,6 +373,7 @@ fn add_rejections(golden: &mut Golden) {
                 | Rejection::GuardFailed { .. }
                 | Rejection::Aborted
                 | Rejection::LeaseFull
+                | Rejection::LeaseYielded
         )
     });
     add_frozen(golden, rejections);

@@ -99,7 +99,17 @@ fn take<T: DeserializeOwned>(input: &mut PieceReader) -> io::Result<T> {
 }
 
 fn grant_of(GrantV3 { meta, lease, token, superseded, changed, node, since }: GrantV3) -> Grant {
-    Grant { meta, lease, token, superseded, changed, node, since, state: GrantState::Shown }
+    Grant {
+        meta,
+        lease,
+        token,
+        superseded,
+        changed,
+        node,
+        since,
+        updated: None,
+        state: GrantState::Shown,
+    }
 }
 
 fn lease_of(LeaseV3 { number, ttl_ms, credential, entries, digest }: LeaseV3) -> Lease {

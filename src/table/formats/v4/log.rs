@@ -15,9 +15,10 @@ use quorate_api::{Action, Condition, Guard, LeaseEpoch, Revision, Token, UnixMil
 
 use super::credentials::EditRecord;
 use super::{
-    TermsRecord, append, meta_of, meta_text, optional_text, revision_number, text, token_number,
+    TermsRecord, append, author_of, author_text, meta_of, meta_text, optional_text,
+    revision_number, text, token_number,
 };
-use crate::command::{ActionOptions, Author, Command, Dependence, LogCommand, VERSION_MAX, Write};
+use crate::command::{ActionOptions, Command, Dependence, LogCommand, VERSION_MAX, Write, Yield};
 use crate::formats::Damage;
 
 /// The first byte of a log command.
@@ -82,6 +83,12 @@ pub(super) enum LogRecord<'a> {
         hides_members: Option<bool>,
         #[b(10)]
         terms: Option<TermsRecord<'a>>,
+        #[b(11)]
+        yields: Option<YieldRecord<'a>>,
+        #[n(12)]
+        ends_lingering: Option<bool>,
+        #[n(13)]
+        is_late: Option<bool>,
     },
     #[n(1)]
     Expire {
@@ -113,6 +120,15 @@ pub(super) struct EpochRecord<'a> {
     pub incarnation: u64,
     #[n(2)]
     pub epoch: u64,
+}
+
+#[derive(Debug, Encode, Decode)]
+pub(super) struct YieldRecord<'a> {
+    #[n(0)]
+    pub token: u64,
+    /// The asker's credential, which is empty if it has none.
+    #[b(1)]
+    pub asker: &'a str,
 }
 
 /// The guards of a write. minicbor reads an optional field with an unknown variant as `None`, which
@@ -264,6 +280,11 @@ fn write_record(write: &Write) -> Option<LogRecord<'_>> {
         hides_member,
         terms,
         defers_release,
+        yields,
+        ends_lingering,
+        is_late,
+        // The header's version says this.
+        records_time: _,
         detaches_member,
     } = options;
     if *detaches_member || commands.iter().any(|command| command.options != *options) {
@@ -284,7 +305,12 @@ fn write_record(write: &Write) -> Option<LogRecord<'_>> {
         waits: waits.then_some(true),
         hides_members: hides_member.then_some(true),
         terms: terms.as_ref().map(Into::into),
-        author: author.as_ref().map(|it| it.credential.as_ref().map_or("", |name| name.as_str())),
+        yields: yields
+            .as_ref()
+            .map(|it| YieldRecord { token: it.token, asker: author_text(&it.asker) }),
+        ends_lingering: ends_lingering.then_some(true),
+        is_late: is_late.then_some(true),
+        author: author.as_ref().map(author_text),
         guards: guards.as_ref().map(|it| Guards(it.iter().map(GuardRecord::from).collect())),
     })
 }
@@ -297,14 +323,14 @@ pub fn decode(bytes: &[u8]) -> Result<LogCommand, Damage> {
     }
 
     // The leader trusts the header when it admits and merges writes.
-    let log_command = decode_records(&bytes[HEADER_LEN..])?;
+    let log_command = decode_records(&bytes[HEADER_LEN..], header.version)?;
     if Header::describe(&log_command) != header {
         return Err(Damage("its header does not match its content".to_owned()));
     }
     Ok(log_command)
 }
 
-pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
+pub(super) fn decode_records(records: &[u8], version: u16) -> Result<LogCommand, Damage> {
     let mut decoder = Decoder::new(records);
     let mut writes = Vec::new();
 
@@ -324,6 +350,9 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                 author,
                 hides_members,
                 terms,
+                yields,
+                ends_lingering,
+                is_late,
             } => {
                 let options = ActionOptions {
                     keeps_metadata: keeps_metadata.unwrap_or(false),
@@ -331,6 +360,10 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
                     hides_member: hides_members.unwrap_or(false),
                     terms: terms.map(TryInto::try_into).transpose()?,
                     defers_release: defers_release.unwrap_or(false),
+                    yields: yields.map(Yield::try_from).transpose()?,
+                    ends_lingering: ends_lingering.unwrap_or(false),
+                    is_late: is_late.unwrap_or(false),
+                    records_time: version >= 5,
                     detaches_member: false,
                 };
                 let commands = commands.into_iter().map(|it| command_of(it, options.clone()));
@@ -364,11 +397,6 @@ pub(super) fn decode_records(records: &[u8]) -> Result<LogCommand, Damage> {
         }
     }
     Ok(LogCommand::Writes(writes))
-}
-
-fn author_of(credential: &str) -> Result<Author, Damage> {
-    let credential = if credential.is_empty() { None } else { Some(text(credential)?) };
-    Ok(Author { credential })
 }
 
 /// The number of items that precede those of an [`OptionsRecord`]: the variant, and five fields.
@@ -429,6 +457,14 @@ impl TryFrom<EpochRecord<'_>> for LeaseEpoch {
 
     fn try_from(EpochRecord { lease, incarnation, epoch }: EpochRecord) -> Result<Self, Damage> {
         Ok(Self { lease: text(lease)?, incarnation, epoch })
+    }
+}
+
+impl TryFrom<YieldRecord<'_>> for Yield {
+    type Error = Damage;
+
+    fn try_from(YieldRecord { token, asker }: YieldRecord) -> Result<Self, Damage> {
+        Ok(Self { token, asker: author_of(asker)? })
     }
 }
 

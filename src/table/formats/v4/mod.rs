@@ -25,6 +25,7 @@ use quorate_api::{IdentError, LeaseTerms, Meta, Revision, Token, committed};
 use serde::de::DeserializeOwned;
 use serde::de::value::{self, StrDeserializer};
 
+use crate::command::Author;
 use crate::formats::Damage;
 
 impl From<minicbor::decode::Error> for Damage {
@@ -45,6 +46,16 @@ fn text<T: DeserializeOwned>(text: &str) -> Result<T, Damage> {
 
 fn optional_text<T: DeserializeOwned>(value: Option<&str>) -> Result<Option<T>, Damage> {
     value.map(text).transpose()
+}
+
+/// Returns an author as a record has it: its credential, which is empty if it has none.
+fn author_text(author: &Author) -> &str {
+    author.credential.as_ref().map_or("", |name| name.as_str())
+}
+
+fn author_of(credential: &str) -> Result<Author, Damage> {
+    let credential = if credential.is_empty() { None } else { Some(text(credential)?) };
+    Ok(Author { credential })
 }
 
 /// Returns the metadata as a record has it, which omits the empty object.

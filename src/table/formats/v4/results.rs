@@ -111,6 +111,8 @@ pub(super) enum OutcomeRecord<'a> {
     Aborted {},
     #[n(20)]
     LeaseFull {},
+    #[n(21)]
+    LeaseYielded {},
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
@@ -208,6 +210,7 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                 }
                 Rejection::Aborted => Self::Aborted {},
                 Rejection::LeaseFull => Self::LeaseFull {},
+                Rejection::LeaseYielded => Self::LeaseYielded {},
             },
         }
     }
@@ -257,6 +260,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             }
             Record::Aborted {} => Rejection::Aborted,
             Record::LeaseFull {} => Rejection::LeaseFull,
+            Record::LeaseYielded {} => Rejection::LeaseYielded,
         };
         Ok(Self::Rejected(rejection))
     }

@@ -7,7 +7,7 @@ use minicbor::{Decode, Decoder, Encode};
 use quorate_api::{EndKind, PastReason, UnixMillis};
 
 use super::credentials::EditRecord;
-use super::{TermsRecord, append, meta_of, meta_text, optional_text, text};
+use super::{TermsRecord, append, author_of, author_text, meta_of, meta_text, optional_text, text};
 use crate::credentials::CredentialEdit;
 use crate::formats::Damage;
 use crate::formats::pieces::{PieceReader, PieceWriter};
@@ -74,6 +74,9 @@ pub(super) enum RowRecord<'a> {
         is_revoked: Option<bool>,
         #[n(9)]
         end_tick: Option<u64>,
+        /// The credential that has asked the holder to yield, which is empty if it had none.
+        #[b(10)]
+        yielded_to: Option<&'a str>,
     },
     #[n(4)]
     LeaseId {
@@ -193,6 +196,8 @@ pub(super) struct GrantRecord<'a> {
     /// Present unless the grant is shown. If it is false, the grant is hidden.
     #[n(7)]
     pub lingers: Option<bool>,
+    #[n(8)]
+    pub updated: Option<u64>,
 }
 
 pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
@@ -256,7 +261,18 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
             }
             Row::Lease(
                 id,
-                Lease { number, ttl_ms, credential, entries, digest, epoch, terms, end, end_tick },
+                Lease {
+                    number,
+                    ttl_ms,
+                    credential,
+                    entries,
+                    digest,
+                    epoch,
+                    terms,
+                    end,
+                    end_tick,
+                    yielded_to,
+                },
             ) => Self::Lease {
                 id: id.as_str(),
                 number: *number,
@@ -267,6 +283,7 @@ impl<'a> From<&'a Row> for RowRecord<'a> {
                 terms: terms.as_ref().map(Into::into),
                 is_revoked: end.map(|end| end == LeaseEnd::Revoked),
                 end_tick: unless_zero(*end_tick),
+                yielded_to: yielded_to.as_ref().map(author_text),
                 credential: credential.as_ref().map(|credential| credential.as_str()),
             },
             Row::LeaseId(number, id) => Self::LeaseId { number: *number, id: id.as_str() },
@@ -335,6 +352,7 @@ impl TryFrom<RowRecord<'_>> for Item {
                 terms,
                 is_revoked,
                 end_tick,
+                yielded_to,
             } => {
                 let credential = optional_text(credential)?;
                 let digest = digest.into();
@@ -351,6 +369,7 @@ impl TryFrom<RowRecord<'_>> for Item {
                     terms,
                     end,
                     end_tick,
+                    yielded_to: yielded_to.map(author_of).transpose()?,
                 };
                 Row::Lease(text(id)?, lease)
             }
@@ -416,7 +435,7 @@ fn lease_end(is_revoked: bool) -> LeaseEnd {
 
 impl<'a> From<&'a Grant> for GrantRecord<'a> {
     fn from(grant: &'a Grant) -> Self {
-        let Grant { meta, lease, token, superseded, changed, node, since, state } = grant;
+        let Grant { meta, lease, token, superseded, changed, node, since, updated, state } = grant;
         Self {
             token: *token,
             changed: *changed,
@@ -426,6 +445,7 @@ impl<'a> From<&'a Grant> for GrantRecord<'a> {
             meta: meta_text(meta),
             superseded: *superseded,
             lingers: (*state != GrantState::Shown).then_some(*state == GrantState::Lingering),
+            updated: updated.map(|at| at.0),
         }
     }
 }
@@ -434,7 +454,8 @@ impl TryFrom<GrantRecord<'_>> for Grant {
     type Error = Damage;
 
     fn try_from(record: GrantRecord) -> Result<Self, Damage> {
-        let GrantRecord { token, changed, node, since, lease, meta, superseded, lingers } = record;
+        let GrantRecord { token, changed, node, since, lease, meta, superseded, lingers, updated } =
+            record;
         let state = match lingers {
             None => GrantState::Shown,
             Some(false) => GrantState::Hidden,
@@ -442,6 +463,8 @@ impl TryFrom<GrantRecord<'_>> for Grant {
         };
         let meta = meta_of(meta)?;
         let lease = optional_text(lease)?;
-        Ok(Self { meta, lease, token, superseded, changed, node, since: UnixMillis(since), state })
+        let since = UnixMillis(since);
+        let updated = updated.map(UnixMillis);
+        Ok(Self { meta, lease, token, superseded, changed, node, since, updated, state })
     }
 }

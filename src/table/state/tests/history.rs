@@ -5,7 +5,7 @@ use quorate_api::{
 };
 use test_kit::text;
 
-use crate::command::{Author, Command, LogCommand, Write};
+use crate::command::{ActionOptions, Author, Command, LogCommand, Write, Yield};
 use crate::state::{Events, Table};
 
 /// Returns a write with the credential `by`, and with the epoch of the lease `fenced`.
@@ -86,6 +86,53 @@ fn c23_the_holder_is_known_by_its_epoch_or_else_by_its_credential() {
         if let Some(Change::Ended { cause, .. }) = events.change_sets[0].changes.last() {
             assert_eq!(cause.as_deref(), Some(&past.cause));
         }
+    }
+}
+
+fn with(log_command: LogCommand, options: ActionOptions) -> LogCommand {
+    let mut write = log_command.writes()[0].clone();
+    write.commands[0].options = options;
+    write.into()
+}
+
+#[test]
+fn c23_a_late_cleanup_is_an_expiry_and_a_yield_is_an_intervention_of_its_asker() {
+    use EndKind::{Expiry, Intervention};
+
+    let late = ActionOptions { is_late: true, ..ActionOptions::default() };
+    let yields = Some(Yield { token: 2, asker: Author { credential: Some(text("asker")) } });
+    let ask = with(write(revoke(), "asker", None), ActionOptions { yields, ..Default::default() });
+    let release = write(revoke(), "team", Some("l"));
+    let delete = Action::Unregister { name: text("job"), token: Some(Token::Cp(2)) };
+    let expiry = LogCommand::Expire { leases: vec![1], at: Some(UnixMillis(7)) };
+
+    // The columns: whether the holder was asked to yield, the end, and its record.
+    let cases = [
+        (false, with(release.clone(), late.clone()), Expiry, None),
+        (false, with(write(delete.clone(), "team", Some("l")), late.clone()), Expiry, None),
+        (false, with(write(revoke(), "admin", None), late.clone()), Intervention, Some("admin")),
+        (true, release.clone(), Intervention, Some("asker")),
+        (true, with(release, late), Intervention, Some("asker")),
+        (true, write(delete, "team", Some("l")), Intervention, Some("asker")),
+        (true, expiry, Intervention, Some("asker")),
+        (true, write(revoke(), "admin", None), Intervention, Some("admin")),
+    ];
+    for (is_asked, end, kind, credential) in cases {
+        let mut table = Table::default();
+        apply(&mut table, create("l"));
+        apply(&mut table, write(register("job", "alice", "l"), "team", Some("l")));
+        if is_asked {
+            apply(&mut table, ask.clone());
+        }
+        assert!(table.history(&text("job")).current.is_some());
+        apply(&mut table, end.clone());
+
+        let [past] = &table.history(&text("job")).past[..] else { panic!("{end:?}") };
+        assert_eq!(
+            (past.cause.kind, &past.cause.credential),
+            (kind, &credential.map(text)),
+            "{end:?}"
+        );
     }
 }
 

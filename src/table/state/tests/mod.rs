@@ -4,6 +4,7 @@
 mod history;
 mod laws;
 mod script;
+mod semaphores;
 
 use quorate_api::{Action, Group, LeaseId, Meta, Page, Query, QueryResult, UnixMillis};
 use script::Script;

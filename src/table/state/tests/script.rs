@@ -453,5 +453,6 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::GuardFailed { name, current } => format!("refused: {name}, {}", now(current)),
         Rejection::Aborted => "aborted".to_owned(),
         Rejection::LeaseFull => "refused: the lease holds too much".to_owned(),
+        Rejection::LeaseYielded => "refused: the lease was asked to yield".to_owned(),
     }
 }

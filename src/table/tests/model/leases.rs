@@ -1,8 +1,8 @@
-//! The model's rules for the beginning and the end of a lease (protocol C5 and C24).
+//! The model's rules for the beginning and the end of a lease (protocol C5, C24 and C26).
 
 use quorate_api::{
     Change, CredentialName, DeleteOutcome, EndReason, Entry, Holder, LeaseId, LeaseInfo,
-    LeaseTerms, Outcome, Rejection, Revision, UnixMillis,
+    LeaseTerms, Outcome, Rejection, Revision, Token, UnixMillis,
 };
 
 use super::{Key, Model, ModelLease, deletion, update};
@@ -44,10 +44,11 @@ impl Model {
     ) -> Result<Outcome, Rejection> {
         let number = self.revision() + 1;
         let lease = id.clone().unwrap_or_else(|| number.to_string().parse().unwrap());
-        let info = LeaseInfo { lease: lease.clone(), ttl_ms, credential: credential.clone() };
+        let info = LeaseInfo::new(lease.clone(), ttl_ms, credential.clone());
 
         if let Some(existing) = self.number_of(&lease).and_then(|it| self.leases.get_mut(&it)) {
-            if existing.info != info || existing.end.is_some() {
+            let is_same = existing.info.ttl_ms == ttl_ms && existing.info.credential == *credential;
+            if !is_same || existing.end.is_some() {
                 return Err(Rejection::LeaseTaken);
             }
             existing.terms = terms.clone().or(existing.terms.take());
@@ -61,6 +62,44 @@ impl Model {
     }
 
     pub(super) fn revoke_lease(
+        &mut self,
+        id: &LeaseId,
+        by: Option<&CredentialName>,
+        command: &Command,
+    ) -> Result<Outcome, Rejection> {
+        if let Some(request) = &command.options.yields {
+            return Ok(Outcome::Ended(self.ask_to_yield(id, Token::Cp(request.token))));
+        }
+        let outcome = self.revoke_live_lease(id, by, command)?;
+
+        let lingering = self.lingering_lease(id, self.revision());
+        let is_own = lingering.is_some_and(|it| by.is_none() || it.credential.as_ref() == by);
+        let has_names =
+            self.present_entries(id).iter().any(|it| matches!(it.holder, Holder::Owner(..)));
+        if command.options.ends_lingering && is_own && !has_names {
+            self.end_lingering(self.number_of(id).expect("it lingers"), command.at);
+            return Ok(Outcome::Ended(DeleteOutcome::Now));
+        }
+        Ok(outcome)
+    }
+
+    fn ask_to_yield(&mut self, id: &LeaseId, token: Token) -> DeleteOutcome {
+        if !self.present_entries(id).iter().any(|entry| entry.is_current(token)) {
+            return DeleteOutcome::Before;
+        }
+
+        let number = self.number_of(id).expect("it has an entry");
+        let info = &mut self.leases.get_mut(&number).expect("it is live").info;
+        if !std::mem::replace(&mut info.yielded, true) {
+            let info = info.clone();
+            self.waiters.retain(|waiter| waiter.lease.as_ref() != Some(id));
+            self.set_next_lease(id, Some((info, false)));
+            self.commit(Vec::new());
+        }
+        DeleteOutcome::Now
+    }
+
+    fn revoke_live_lease(
         &mut self,
         id: &LeaseId,
         by: Option<&CredentialName>,

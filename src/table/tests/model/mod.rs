@@ -1,5 +1,5 @@
-//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24, C25 and H11. It has
-//! no indexes, and keeps every version of everything, so it can say what was true at any revision.
+//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24 to C26 and H11. It
+//! has no indexes, and keeps every version of everything, so it can say what was true at any time.
 //!
 //! This file has the state and its queries, [`writes`] the commands of clients, and [`leases`] the
 //! ends of leases.
@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use quorate_api::{
     Change, CredentialName, EndReason, Entry, Holder, LeaseId, LeaseInfo, LeaseTerms, Outcome,
-    Rejection, Token,
+    Rejection, Token, UnixMillis,
 };
 
 use crate::command::{Command, LogCommand, Write};
@@ -85,6 +85,8 @@ pub struct Model {
     unreleased: BTreeMap<Key, (u64, Change)>,
     /// For each grant that a handover has created, the fencing token of its predecessor.
     predecessors: BTreeMap<Token, Token>,
+    /// For each grant that was updated, the time of that, if its command has recorded it.
+    updated: BTreeMap<Token, Option<UnixMillis>>,
     /// The entries that wait for their names, in the order of their arrival.
     waiters: Vec<Entry>,
     /// The revision before the first change.
@@ -145,13 +147,37 @@ impl Model {
         }
     }
 
+    /// Returns a lease if a client may keep it alive.
+    pub fn renewable(
+        &self,
+        id: &LeaseId,
+        by: Option<&CredentialName>,
+        revision: u64,
+    ) -> Result<&LeaseInfo, Rejection> {
+        match self.lease(id, by, revision)? {
+            LeaseInfo { yielded: true, .. } => Err(Rejection::LeaseYielded),
+            lease => Ok(lease),
+        }
+    }
+
+    /// Returns a lease that lingers, without the time for which it still does.
     pub fn lingering_lease(&self, id: &LeaseId, revision: u64) -> Option<&LeaseInfo> {
         let (lease, lingers) = self.lease_versions.get(id)?.at(revision)??;
         lingers.then_some(lease)
     }
 
-    pub fn leases(&self, revision: u64) -> impl Iterator<Item = &LeaseInfo> {
-        self.lease_versions.keys().filter_map(move |id| self.lease(id, None, revision).ok())
+    /// Returns the live leases, and with `hidden` also those that linger.
+    pub fn leases(&self, hidden: bool, revision: u64) -> impl Iterator<Item = &LeaseInfo> {
+        let present = self.lease_versions.values().filter_map(move |it| it.at(revision)?);
+        present.filter(move |(_, lingers)| hidden || !lingers).map(|(lease, _)| lease)
+    }
+
+    /// Returns the time of the last command that has written an entry, if the table can know it.
+    pub fn changed_at(&self, entry: &Entry) -> Option<UnixMillis> {
+        if entry.revision.to_string() == entry.token.to_string() {
+            return Some(entry.since);
+        }
+        self.updated.get(&entry.token).copied().flatten()
     }
 
     pub fn entries_of(&self, lease: &LeaseId, revision: u64) -> Vec<&Entry> {

@@ -51,6 +51,12 @@ impl Model {
             Some(rejection) => self.shut_out(&command.action, rejection),
             None => self.execute(command, by),
         };
+        if let Ok(Outcome::Held { entry }) = &outcome
+            && entry.revision == Revision::Cp(self.revision())
+            && self.revision() > before
+        {
+            self.updated.insert(entry.token, command.options.records_time.then_some(command.at));
+        }
         self.serve_waiters(before, Some(command.at));
         outcome
     }
@@ -201,7 +207,14 @@ impl Model {
     }
 
     fn check_lease(&self, entry: &Entry) -> Result<(), Rejection> {
-        entry.lease.iter().try_for_each(|id| self.lease(id, None, self.revision()).map(drop))
+        let Some(id) = &entry.lease else { return Ok(()) };
+        let current = self.current(&Key::of(&entry.holder));
+        match self.renewable(id, None, self.revision()) {
+            Err(Rejection::LeaseYielded) if current.is_some_and(|it| it.lease == entry.lease) => {
+                Ok(())
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Registers a name behind its waiters (protocol C21).

@@ -150,7 +150,7 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
 
     // The second server knows the lease, so the client continues there.
-    let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
+    let info = LeaseInfo::new(lease.id(), TTL.as_millis() as u64, None);
     let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
     *aware.result.lock().unwrap() = Ok(reply(Mode::Ap, QueryResult::Lease(status)));
     wait_for_request(

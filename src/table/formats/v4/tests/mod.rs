@@ -14,7 +14,8 @@ use test_kit::variants;
 use super::TermsRecord;
 use super::credentials::EditRecord;
 use super::log::{
-    self, ActionRecord, CommandRecord, ConditionRecord, EpochRecord, GuardRecord, Guards, LogRecord,
+    self, ActionRecord, CommandRecord, ConditionRecord, EpochRecord, GuardRecord, Guards,
+    LogRecord, YieldRecord,
 };
 use super::results::{EntryRecord, OutcomeRecord, ResultRecord};
 use super::snapshot::{GrantRecord, Item, RowRecord};
@@ -114,7 +115,7 @@ fn values<T>(cases: Cases<T>) -> impl Iterator<Item = T> {
     cases.into_iter().map(|(_, value)| value)
 }
 
-fn write(flags: Flags) -> LogRecord<'static> {
+fn write(version: u16, flags: Flags) -> LogRecord<'static> {
     let actions = values(actions()).chain(values(conditions()).map(register));
     LogRecord::Write {
         commands: actions.map(|action| CommandRecord { action, node: 3, at: 1_700 }).collect(),
@@ -128,13 +129,22 @@ fn write(flags: Flags) -> LogRecord<'static> {
         author: Some("author"),
         hides_members: flags.optional(3),
         terms: TERMS,
+        yields: (version >= 5).then_some(YieldRecord { token: 6, asker: "asker" }),
+        ends_lingering: (version >= 5 && flags.has(4)).then_some(true),
+        is_late: (version >= 5 && flags.has(5)).then_some(true),
     }
+}
+
+/// Returns a write for each of its flags.
+fn writes(version: u16) -> Cases<LogRecord<'static>> {
+    let labels = ["defers", "keeps", "waits", "hides", "ends lingering", "late"];
+    Flags::each(&labels[..if version >= 5 { 6 } else { 4 }], |flags| write(version, flags))
 }
 
 fn log_records(version: u16) -> Cases<LogRecord<'static>> {
     use LogRecord::*;
     let mut records = variants!(LogRecord {
-        Write => write(Flags::ALL),
+        Write => write(version, Flags::ALL),
         Expire => Expire { leases: vec![5, 1 << 63 | 6], at: Some(1_700) },
         Release => Release { lease: 5, entries_max: 10_000, at: Some(1_700) },
         Credentials => Credentials(values(edits()).collect()),
@@ -144,7 +154,7 @@ fn log_records(version: u16) -> Cases<LogRecord<'static>> {
     records
 }
 
-fn grant(lingers: Option<bool>) -> GrantRecord<'static> {
+fn grant(version: u16, lingers: Option<bool>) -> GrantRecord<'static> {
     GrantRecord {
         token: 6,
         changed: 7,
@@ -154,6 +164,7 @@ fn grant(lingers: Option<bool>) -> GrantRecord<'static> {
         meta: META,
         superseded: Some(4),
         lingers,
+        updated: (version >= 5).then_some(1_750),
     }
 }
 
@@ -169,6 +180,7 @@ fn lease(version: u16, is_revoked: bool) -> RowRecord<'static> {
         terms: TERMS,
         is_revoked: Some(is_revoked),
         end_tick: (version >= 5).then_some(40),
+        yielded_to: (version >= 5).then_some("asker"),
     }
 }
 
@@ -190,8 +202,8 @@ fn rows(version: u16) -> Cases<RowRecord<'static>> {
     use RowRecord::*;
     variants!(RowRecord {
         End => End { revision: 10, removed: [8, 9].into(), ticks: (version >= 5).then_some(50) },
-        Name => Name { name: "name", owner: "owner", grant: grant(Some(true)) },
-        Member => Member { group: "group", member: "member", grant: grant(Some(false)) },
+        Name => Name { name: "name", owner: "owner", grant: grant(version, Some(true)) },
+        Member => Member { group: "group", member: "member", grant: grant(version, Some(false)) },
         Lease => lease(version, true),
         LeaseId => LeaseId { number: 2, id: "l" },
         Binding => Binding { number: 2, key: "group", member: Some("member") },
@@ -230,10 +242,10 @@ fn entry(flags: Flags) -> EntryRecord<'static> {
     }
 }
 
-fn outcomes() -> Cases<OutcomeRecord<'static>> {
+fn outcomes(version: u16) -> Cases<OutcomeRecord<'static>> {
     use OutcomeRecord::*;
     let entry = || entry(Flags::ALL);
-    variants!(OutcomeRecord {
+    let mut records = variants!(OutcomeRecord {
         Granted => Granted { entry: entry() },
         Held => Held { entry: entry() },
         EndedNow => EndedNow {},
@@ -255,7 +267,10 @@ fn outcomes() -> Cases<OutcomeRecord<'static>> {
         GuardFailed => GuardFailed { name: "name", current: Some(entry()) },
         Aborted => Aborted {},
         LeaseFull => LeaseFull {},
-    })
+        LeaseYielded => LeaseYielded {},
+    });
+    records.retain(|(_, record)| version >= 5 || !matches!(record, LeaseYielded {}));
+    records
 }
 
 fn encode(record: &impl Encode<()>) -> Vec<u8> {
@@ -311,15 +326,16 @@ fn every_field_and_variant_has_its_golden_bytes() {
         records.add_variants(edits());
         records.add_variants(log_records(version));
         records.add_variants(rows(version));
-        records.add_variants(outcomes());
+        records.add_variants(outcomes(version));
         let outcome = OutcomeRecord::NotFound {};
         records.add_variants(vec![("ResultRecord", ResultRecord { outcome, revision: 8 })]);
 
         records.add(Flags::each(&["inspect", "backup", "admin"], define));
-        records.add(Flags::each(&["defers", "keeps", "waits", "hides"], write));
+        records.add(writes(version));
         records.add(Flags::each(&["a member", "omitted", "hidden", "lingering"], entry));
 
-        let name = |state| RowRecord::Name { name: "name", owner: "owner", grant: grant(state) };
+        let name =
+            |state| RowRecord::Name { name: "name", owner: "owner", grant: grant(version, state) };
         let ending = |is_revoked| RowRecord::Ending { number: 2, id: "l", is_revoked };
         records.add_meanings([None, Some(false), Some(true)].map(name).into());
         records.add_meanings([false, true].map(|it| lease(version, it)).into());
@@ -331,10 +347,10 @@ fn every_field_and_variant_has_its_golden_bytes() {
 
 #[test]
 fn every_field_survives_the_conversion_to_the_tables_types() {
-    let writes = Flags::each(&["defers", "keeps", "waits", "hides"], write);
-    for (label, record) in log_records(VERSION_MAX).into_iter().chain(writes) {
+    for (label, record) in log_records(VERSION_MAX).into_iter().chain(writes(VERSION_MAX)) {
         let mut written = Vec::new();
-        log::encode(&log::decode_records(&encode(&record)).unwrap(), &mut written).unwrap();
+        log::encode(&log::decode_records(&encode(&record), VERSION_MAX).unwrap(), &mut written)
+            .unwrap();
         assert!(written.ends_with(&encode(&record)), "{label}");
     }
 
@@ -386,19 +402,19 @@ fn every_variant_can_gain_a_field() {
     check_skips_a_new_field(edits());
     check_skips_a_new_field(log_records(VERSION_MAX));
     check_skips_a_new_field(rows(VERSION_MAX));
-    check_skips_a_new_field(outcomes());
+    check_skips_a_new_field(outcomes(VERSION_MAX));
 }
 
 #[test]
 fn a_write_with_an_unknown_guard_is_not_read_as_one_without_guards() {
-    let mut bytes = encode(&write(Flags::ALL));
+    let mut bytes = encode(&write(VERSION_MAX, Flags::ALL));
     let known = encode(&GuardRecord::Absent("c"));
     let at = bytes.windows(known.len()).position(|part| part == known).unwrap();
     bytes[at + 1] = 23;
-    assert!(log::decode_records(&bytes).is_err());
+    assert!(log::decode_records(&bytes, VERSION_MAX).is_err());
 }
 
 /// Returns the label of each kind of outcome.
 pub fn outcome_labels() -> Vec<&'static str> {
-    outcomes().into_iter().map(|(label, _)| label).collect()
+    outcomes(VERSION_MAX).into_iter().map(|(label, _)| label).collect()
 }

@@ -6,8 +6,8 @@ use std::fmt::Debug;
 
 use anyhow::{Context, ensure};
 use quorate_api::{
-    Entry, EntryBody, Holder, LeaseId, Meta, Mode, Page, Query, QueryResult, Rejection, Token,
-    batch, committed, lease, read, rows,
+    Entry, EntryBody, Holder, LeaseId, LeaseInfo, Meta, Mode, Page, PermitBody, Query, QueryResult,
+    Rejection, Token, batch, committed, lease, read, rows,
 };
 use quorate_table::model::{Key, Model};
 use ring::digest::{SHA256, digest};
@@ -54,6 +54,7 @@ pub fn check(
         ("GET", ["leases", id]) => reading.lease(&id.parse()?),
         ("POST", ["leases", id, "keepalive"]) => reading.keep_alive(&id.parse()?),
         ("POST", ["leases", "keepalive"]) => reading.keep_alive_each(),
+        ("PUT", ["semaphores", name]) if response.status == 200 => reading.permit(name),
         _ => Ok(()),
     })
 }
@@ -187,11 +188,12 @@ impl Reading<'_> {
 
     fn leases(&self) -> anyhow::Result<()> {
         let scope = self.arrival.lease_scope();
-        let all = self.model.leases(self.revision);
+        let all = self.model.leases(self.shows_hidden(), self.revision);
         let own = all.filter(|lease| scope.is_none() || lease.credential.as_ref() == scope);
 
         let query = Query::Leases { page: Page::default(), of: None };
         let QueryResult::Leases { leases, next } = self.listed(&query)? else { unreachable!() };
+        let leases = Vec::from_iter(leases.into_iter().map(without_time_left));
         self.check_page(&leases, next, own.map(|info| (info.lease.as_str(), info)))
     }
 
@@ -209,7 +211,7 @@ impl Reading<'_> {
             (Err(rejection), _) => return self.rejects(rejection),
         };
         let status = lease::read_status(Mode::Cp, &self.response.content.body)?;
-        ensure!(status.info == *info, "the true lease is {info:?}");
+        ensure!(without_time_left(status.info) == *info, "the true lease is {info:?}");
         ensure!(status.expires_in_ms <= info.ttl_ms, "the lease outlives its TTL (protocol C5)");
 
         // The cursors of this list are opaque, so only a first page can be compared.
@@ -254,8 +256,33 @@ impl Reading<'_> {
         Ok(())
     }
 
+    /// Checks that a permit follows from the table, by the steps of the recipe (protocol H5).
+    fn permit(&self, name: &str) -> anyhow::Result<()> {
+        let permit: PermitBody = serde_json::from_slice(&self.response.content.body)?;
+        let own = permit.place.entry(Mode::Cp)?;
+        let limit_of = |entry: &Entry| quorate_table::limit_of(&entry.meta).unwrap_or(1);
+        let group = format!("{name}/waiters");
+        let is_place = |key: &Key| matches!(key, Key::Member(it, _) if *it == group);
+        let first = Key::Member(group.clone(), String::new());
+        let places = self.model.entries(first, is_place, self.revision);
+        let places = Vec::from_iter(places.filter(|it| !it.hidden && it.token <= own.token));
+        ensure!(places.iter().any(|it| it.token == own.token), "the permit has no place");
+
+        let current = self.model.entry(&Key::Name(name.to_owned()), self.revision);
+        if let Some(held) = &permit.name {
+            ensure!(current == Some(&held.entry(Mode::Cp)?), "the name is {current:?}");
+            ensure!(places.iter().all(|it| limit_of(it) == 1), "a place ahead has a greater limit");
+        } else {
+            ensure!(limit_of(&own) > 1 && current.is_none(), "the name is {current:?}");
+            let is_within = places.iter().all(|it| places.len() as u64 <= limit_of(it));
+            ensure!(is_within, "{} places exceed a limit", places.len());
+        }
+        Ok(())
+    }
+
     fn keep_alive(&self, id: &LeaseId) -> anyhow::Result<()> {
-        if let Err(rejection) = self.model.lease(id, self.arrival.lease_scope(), self.revision) {
+        if let Err(rejection) = self.model.renewable(id, self.arrival.lease_scope(), self.revision)
+        {
             return self.rejects(rejection);
         }
         let held = self.tokens_of(id);
@@ -280,9 +307,10 @@ impl Reading<'_> {
         ensure!(ids.len() == results.len(), "each lease needs one result");
         for (id, result) in ids.iter().zip(results) {
             let id = id.as_str().context("an id is a string")?.parse()?;
-            let status = match self.model.lease(&id, self.arrival.lease_scope(), self.revision) {
+            let status = match self.model.renewable(&id, self.arrival.lease_scope(), self.revision)
+            {
                 Ok(_) => self.check_renewal(&id, result).map(|()| 200)?,
-                Err(Rejection::LeaseExpired) => 410,
+                Err(Rejection::LeaseExpired | Rejection::LeaseYielded) => 410,
                 Err(Rejection::LeaseForeign) => 403,
                 Err(_) => 404,
             };
@@ -308,6 +336,11 @@ impl Reading<'_> {
         let entries = self.model.entries_of(lease, self.revision);
         entries.iter().map(|entry| entry.token.to_string()).collect()
     }
+}
+
+/// Returns a lease as the model has it, which keeps no versions of the ticks.
+fn without_time_left(lease: LeaseInfo) -> LeaseInfo {
+    LeaseInfo { lingers_ms: None, ..lease }
 }
 
 fn items(list: &Value) -> &[Value] {

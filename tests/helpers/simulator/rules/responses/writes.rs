@@ -44,6 +44,7 @@ pub struct SentWrite {
 struct LoggedCommand {
     fingerprint: Fingerprint,
     options: ActionOptions,
+    has_version_5: bool,
     by: Option<CredentialName>,
     epoch: Option<LeaseEpoch>,
     guards: Option<Vec<Guard>>,
@@ -101,7 +102,9 @@ impl Writes {
         outcome.omit_large_meta();
         self.logged.push(LoggedCommand {
             fingerprint,
-            options: command.options.clone(),
+            // No request asks for the time, which depends on the cluster's version.
+            options: ActionOptions { records_time: false, ..command.options.clone() },
+            has_version_5: command.options.records_time,
             by: write.by.clone(),
             epoch: write.epoch.clone(),
             guards: write.guards.clone(),
@@ -161,8 +164,9 @@ impl Writes {
         // The creation of an existing lease is a keep-alive, which can be too late. If the lease is
         // live, only the write's epoch can have been rejected, which the log has to show.
         if let [Action::CreateLease { lease: Some(lease), .. }] = &write.actions[..]
-            && let [Outcome::Rejected(Rejection::LeaseExpired)] = &outcomes[..]
-            && model.lease(lease, arrival.lease_scope(), revision).is_err()
+            && let [Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseYielded)] =
+                &outcomes[..]
+            && model.renewable(lease, arrival.lease_scope(), revision).is_err()
         {
             return Ok(());
         }
@@ -239,7 +243,13 @@ impl Writes {
 
         let has_epoch = |row: &&[LoggedCommand]| row[0].epoch == write.epoch;
         ensure!(rows.iter().any(has_epoch), "the log has another epoch (protocol C6)");
-        let has_options = |row: &&[LoggedCommand]| row[0].options == write.options;
+        let has_options = |row: &&[LoggedCommand]| {
+            row[0].options
+                == ActionOptions {
+                    is_late: write.options.is_late && row[0].has_version_5,
+                    ..write.options.clone()
+                }
+        };
         ensure!(rows.iter().any(has_options), "the log has the options {:?}", first[0].options);
         let has_guards = |row: &&[LoggedCommand]| row[0].guards == write.guards;
         ensure!(rows.iter().any(has_guards), "the log has other guards (protocol C22)");
@@ -271,6 +281,9 @@ fn is_true_of_waiter(model: &Model, action: &Action, outcome: &Outcome, revision
             !has_name && entry == Some(current)
         }
         Outcome::Rejected(Rejection::LeaseExpired) => model.lease(lease, None, revision).is_err(),
+        Outcome::Rejected(Rejection::LeaseYielded) => {
+            model.renewable(lease, None, revision) == Err(Rejection::LeaseYielded)
+        }
         _ => false,
     }
 }
@@ -369,6 +382,7 @@ fn options_of(request: &Request) -> ActionOptions {
     ActionOptions {
         keeps_metadata: request.parameter("keep_meta") == Some("true"),
         waits: request.content.header("quorate-wait").is_some(),
+        is_late: request.content.header("quorate-cause").is_some(),
         hides_member: request.parameter("hidden") == Some("true"),
         terms: has_terms.then(|| LeaseTerms { linger_ms: linger_ms.unwrap_or(0), heir }),
         ..ActionOptions::default()
