@@ -702,7 +702,8 @@ defmodule Quorate do
   end
 
   # Tries to release the entries before returning, and leaves any that remain to the renewer.
-  defp forget(config, key) do
+  @doc false
+  def forget(config, key) do
     entries = Renewer.forget(config.name, key)
 
     if entries != [] do

@@ -73,7 +73,7 @@ defmodule QueueTest do
   test "a semaphore with a limit of 1 takes its turn", %{name: name, holder: holder} do
     {key, relay} = relayed(name, ttl: 600_000)
     task = Task.async(fn -> Semaphore.run(key, 1, &{&1.token, Quorate.lookup(key).token}) end)
-    until(fn -> length(Relay.epochs(relay, "PUT /v1/cp/names")) >= 2 end)
+    until(fn -> length(Relay.epochs(relay, "PUT /v1/cp/semaphores")) >= 2 end)
     {later, _relay} = enqueue(name)
 
     Quorate.unregister_name(holder)

@@ -60,6 +60,39 @@ defmodule SemaphoreTest do
     assert Semaphore.run(key, 1, &Semaphore.held?/1, timeout: 0) == {:ok, true}
   end
 
+  test "a waiter watches nothing, and an old server is an error", %{name: name} do
+    relay = Relay.start(Cluster.port(1))
+    key = {client(:cp, endpoints: [relay.url], ttl: 3_000), name}
+    holder = enqueue({client(:cp), name}, 1, :first)
+    assert_receive {:holds, :first, work, _}, 30_000
+
+    # The first request is lost, and is repeated.
+    Relay.hold_next(relay, "PUT", "")
+    waiter = enqueue(key, 1, :second)
+    keep_alives = fn -> length(Relay.epochs(relay, "POST /v1/cp/leases/keepalive")) end
+    until(fn -> keep_alives.() > 0 end)
+    send(work, :finish)
+    assert_receive {:holds, :second, work, permit}, 30_000
+
+    # The keep-alives confirm both the place and the name, without a second request.
+    before = keep_alives.()
+    until(fn -> keep_alives.() > before + 1 end)
+    assert Semaphore.held?(permit)
+
+    assert Relay.epochs(
+             relay,
+             "POST /v1/cp/leases/" <> List.last(String.split(permit.member, "/"))
+           ) == []
+
+    send(work, :finish)
+    assert Task.await_many([holder, waiter], 30_000) == [ok: :first, ok: :second]
+    assert Relay.epochs(relay, "GET /v1/cp/watch") == []
+
+    Relay.hold_next(relay, "PUT", ~s(HTTP/1.0 404 -\r\n\r\n{"code":"no_such_route"}))
+    assert {:quorate, :refused, why} = catch_exit(Semaphore.run(key, 1, & &1))
+    assert why =~ "upgrade the servers"
+  end
+
   test "a plain lock and ap are errors", %{name: name} do
     key = {client(:cp), name}
     task = enqueue(key, 2, :first)

@@ -1,6 +1,6 @@
 defmodule YieldTest do
   use Case, async: true
-  alias Quorate.{Client, Entry, Shards, Singleton}
+  alias Quorate.{Client, Entry, Semaphore, Shards, Singleton}
 
   # No lease expires by itself, so the tests send the keep-alives that they need.
   @long [ttl: 600_000, timeout: 30_000]
@@ -112,6 +112,24 @@ defmodule YieldTest do
     assert_receive {:started, next, 0, later}, 30_000
     assert later > token and :sys.get_state(worker).failures.times == %{}
     Process.exit(next, :kill)
+  end
+
+  test "a permit's function may finish after a yield, or is stopped", %{name: name} do
+    key = {client(:cp, @long), name}
+
+    for limit <- [1, 2] do
+      finish = fn permit ->
+        Process.flag(:trap_exit, true)
+        yield(key, "token=#{permit.token}")
+        assert_receive {:EXIT, _, {:shutdown, {:quorate, :yielded, ^name}}}, 30_000
+        if limit == 1, do: assert({:ok, _} = checkpoint(key, Semaphore.guard(permit)))
+        Semaphore.held?(permit)
+      end
+
+      assert Semaphore.run(key, limit, finish, shutdown: 60_000) == {:ok, true}
+      hang = &(yield(key, "token=#{&1.token}") && Process.sleep(:infinity))
+      assert Semaphore.run(key, limit, hang, timeout: 0) == {:error, {:lost, :yielded}}
+    end
   end
 
   test "the history tells a missed deadline from a late release", %{name: name} do

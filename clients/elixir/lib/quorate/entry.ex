@@ -7,11 +7,13 @@ defmodule Quorate.Entry do
   alias Quorate.{Client, Clock, Fence, Owner, Release, Renewer, Response, Rows, Search, Validity}
 
   @typedoc """
-  A name, one process's membership, or a `Quorate.Place`, which has only a lease. The strings are
-  encoded for the registry.
+  A name, one process's membership, or a place, which has only a lease. That is a `Quorate.Place`,
+  or with a pid, a waiter of a semaphore. The strings are encoded for the registry.
   """
   @type key ::
-          {:name | :place, String.t()} | {:member, group :: String.t(), member :: String.t(), pid}
+          {:name, String.t()}
+          | {:member, group :: String.t(), member :: String.t(), pid}
+          | {:place, String.t() | {String.t(), pid}}
 
   @typedoc """
   Until it is released, an entry with a fencing token has a lease. An entry that is `lost` has no
@@ -26,7 +28,8 @@ defmodule Quorate.Entry do
 
   - `fence`: the `Quorate.Fence` of `lease`.
   - `token`: the fencing token, or `nil` while the entry is missing from the registry.
-  - `digest`: the digest in a keep-alive response that confirms the fencing token.
+  - `place_token`: for the name of a semaphore, the fencing token of its place under the same lease.
+  - `digest`: the digest in a keep-alive response that confirms these fencing tokens.
   - `renewed`: the instant at which the last such keep-alive was sent; see `Quorate.Validity`.
   - `former`: the previous leases, newest first.
   - `former_grants`: the previous *grants* (registrations) as `{lease, token}`, newest first.
@@ -58,6 +61,7 @@ defmodule Quorate.Entry do
           lease: String.t() | nil,
           fence: Fence.t() | nil,
           token: String.t() | nil,
+          place_token: String.t() | nil,
           digest: String.t() | nil,
           renewed: Clock.instant() | nil,
           former: [String.t()],
@@ -79,7 +83,7 @@ defmodule Quorate.Entry do
   @enforce_keys [:key, :pid, :name]
   defstruct @enforce_keys ++
               [meta: %{}, rejoin: true] ++
-              [lease: nil, fence: nil, token: nil, digest: nil, renewed: nil] ++
+              [lease: nil, fence: nil, token: nil, place_token: nil, digest: nil, renewed: nil] ++
               [former: [], former_grants: [], stand_in: nil, deferred: false, rejection: nil] ++
               [revision: nil, meta_digest: nil, writing_since: nil] ++
               [guard: nil, monitor: nil, lost: false, yielded: false, cause: nil] ++
@@ -139,14 +143,17 @@ defmodule Quorate.Entry do
 
   @doc "Records the response to a write, with the digests of a lease that holds only this entry."
   def written(entry, %{"token" => token, "revision" => revision}) do
-    entry = %{entry | token: token, digest: digest(token)}
-    entry = %{entry | revision: revision, meta_digest: digest(revision)}
+    entry = %{entry | token: token, revision: revision}
+    entry = %{entry | digest: digest(tokens(entry)), meta_digest: digest([revision])}
     %{entry | deferred: false, rejection: nil, writing_since: nil}
   end
 
-  defp digest(text) do
-    <<digest::binary-size(8), _::binary>> = :crypto.hash(:sha256, text)
-    Base.encode16(digest, case: :lower)
+  @doc "Returns the fencing tokens that the entry's lease has to hold."
+  def tokens(entry), do: [entry.token | List.wrap(entry.place_token)]
+
+  defp digest(texts) do
+    hashes = for text <- texts, do: binary_part(:crypto.hash(:sha256, text), 0, 8)
+    hashes |> Enum.reduce(&:crypto.exor/2) |> Base.encode16(case: :lower)
   end
 
   @doc """

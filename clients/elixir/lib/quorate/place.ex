@@ -23,10 +23,10 @@ defmodule Quorate.Place do
   @wait 3_000
   @retry_pause 200
 
-  @doc "Starts a place for an encoded name, with the stand-in's metadata. The caller traps exits."
-  def start_link(config, name, meta \\ %{}) do
+  @doc "Starts a place for an encoded name. The caller traps exits."
+  def start_link(config, name) do
     parent = self()
-    spawn_link(fn -> run(config, name, meta, parent) end)
+    spawn_link(fn -> run(config, name, parent) end)
   end
 
   @doc "Ends a place, if there is one, without an exit signal to the caller."
@@ -43,8 +43,8 @@ defmodule Quorate.Place do
     end
   end
 
-  defp run(config, name, meta, parent) do
-    entry = %Entry{key: {:place, name}, pid: self(), name: name, meta: meta}
+  defp run(config, name, parent) do
+    entry = %Entry{key: {:place, name}, pid: self(), name: name}
 
     with {:ok, entry} <- Limiter.run(config, fn -> Entry.with_lease(config, entry) end),
          :ok <- Renewer.keep(config.name, entry),
@@ -61,7 +61,7 @@ defmodule Quorate.Place do
 
   # These requests bypass the limiter, because they would keep its slots for seconds.
   defp wait(config, entry, parent, time) do
-    body = %{owner: Owner.stand_in(self()), meta: entry.meta, lease: entry.lease}
+    body = %{owner: Owner.stand_in(self()), meta: %{}, lease: entry.lease}
     options = [headers: ["quorate-wait: #{time}"], timeout: config.timeout + time]
     path = Entry.path({:name, entry.name}) <> "?"
 

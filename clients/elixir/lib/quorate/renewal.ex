@@ -158,7 +158,7 @@ defmodule Quorate.Renewal do
   defp check_token(config, entry) do
     path = "/leases/#{Entry.encode(entry.lease)}/keepalive?"
 
-    case Client.call(config, "POST", path, %{tokens: [entry.token]}) do
+    case Client.call(config, "POST", path, %{tokens: Entry.tokens(entry)}) do
       {:ok, 200, %{"digest" => digest} = result} ->
         cond do
           # Registering a deleted name again could undo an operator's work (protocol H2).

@@ -72,6 +72,12 @@ defmodule Quorate.Renewer do
 
   def take_place(_client, _membership), do: nil
 
+  @doc """
+  Replaces the entry of a place with `fun.(entry)`, which has another key but the same lease and
+  deadline. Returns what `keep/2` does.
+  """
+  def promote(client, key, fun), do: GenServer.call(client, {:promote, key, fun})
+
   @doc "Keeps a membership that no server has confirmed, and joins in the background."
   def defer(client, entry), do: GenServer.call(client, {:defer, entry})
 
@@ -179,6 +185,14 @@ defmodule Quorate.Renewer do
     if place && place.stand_in && place.lease,
       do: {:reply, place, remove(state, place)},
       else: {:reply, nil, state}
+  end
+
+  def handle_call({:promote, key, fun}, from, state) do
+    place = get(state, key)
+
+    if place && place.lease,
+      do: handle_call({:keep, fun.(place)}, from, remove(state, place)),
+      else: {:reply, {:error, {:unavailable, "its lease has ended"}}, state}
   end
 
   def handle_call({:defer, %{key: key} = entry}, _from, state) do

@@ -15,6 +15,7 @@ defmodule Quorate.Semaphore do
   # the holder. The client therefore stops the function by the deadline, but never the caller.
   # This module has only the code that runs in the caller.
 
+  require Logger
   alias Quorate.{Child, Clock, Validity}
   alias Quorate.Semaphore.{Holder, Request}
 
@@ -33,6 +34,9 @@ defmodule Quorate.Semaphore do
   - `{:error, :timeout}` if there was no permit within the option `:timeout`, in ms. The default is
     `:infinity`, and 0 means one try.
   - `{:error, {:lost, why}}` if the permit was lost, and `fun` was stopped like a named process.
+  - `{:error, {:lost, :yielded}}` if `quorate yield` has stopped `fun`. A function that traps exits
+    gets the signal `{:shutdown, {:quorate, :yielded, name}}`, and keeps the permit for `:shutdown`
+    ms, or until its deadline if that comes first. If it returns by then, its result counts.
 
   Processes that `fun` has started with a link are stopped before the permit is released. If the
   caller dies, it leaves the queue, or `fun` is stopped. In both cases, processes that trap exits
@@ -45,7 +49,7 @@ defmodule Quorate.Semaphore do
           timeout: timeout,
           shutdown: timeout | :brutal_kill
         ) ::
-          {:ok, result} | {:error, :timeout | {:lost, String.t()}}
+          {:ok, result} | {:error, :timeout | {:lost, String.t() | :yielded}}
         when result: term
   def run(key, limit, fun, options \\ []) when is_function(fun, 1) do
     options = Keyword.validate!(options, timeout: :infinity, shutdown: Child.default_shutdown())
@@ -59,7 +63,7 @@ defmodule Quorate.Semaphore do
               inspect(mode: settings.mode, name: name, limit: limit)
     end
 
-    # A single attempt has to join, read the queue and possibly register the name.
+    # A single attempt has to create a lease and ask for the permit, possibly after a failover.
     time = if timeout == 0, do: 3 * settings.timeout, else: timeout
 
     acquire(%Request{
@@ -75,11 +79,11 @@ defmodule Quorate.Semaphore do
 
   @doc "Returns whether a permit of this node is still held, without a request."
   @spec held?(permit) :: boolean
-  def held?(%__MODULE__{} = permit) do
-    Holder.member_token(permit) != nil and
-      (permit.limit > 1 or
-         Quorate.fetch_token({permit.client, permit.name}) == {:ok, permit.token})
-  end
+  def held?(%__MODULE__{limit: 1} = permit),
+    do: Quorate.fetch_token({permit.client, permit.name}) == {:ok, permit.token}
+
+  def held?(%__MODULE__{client: client, group: group} = permit),
+    do: Quorate.fetch_member_token({client, group}, permit.member, permit.holder) != :error
 
   @doc """
   Returns the guard that lets a write succeed only while a permit is held. It needs a limit of 1,
@@ -132,6 +136,7 @@ defmodule Quorate.Semaphore do
   defp result({:shutdown, {:returned, value}}), do: {:ok, value}
   defp result({:shutdown, {:raised, kind, reason, stack}}), do: :erlang.raise(kind, reason, stack)
   defp result({:shutdown, {kind, why}}) when kind in [:lost, :refused], do: {:error, {:lost, why}}
+  defp result({:shutdown, :yielded}), do: {:error, {:lost, :yielded}}
   # The guard has killed a holder that did not stop in time.
   defp result(:killed), do: {:error, Holder.lost()}
   defp result(reason), do: exit(reason)
@@ -158,7 +163,8 @@ defmodule Quorate.Semaphore do
   defp queue_again(%{one_try: true}, why), do: exit({:quorate, :unavailable, why})
 
   defp queue_again(request, why) do
-    Holder.log(:warning, request.permit, "will queue again: #{why}")
+    name = inspect(request.permit.name)
+    Logger.warning("Quorate: a caller of the semaphore #{name} will queue again: #{why}")
     Process.sleep(min(:rand.uniform(@requeue_delay_max), time_left(request)))
     if time_left(request) == 0, do: {:error, :timeout}, else: acquire(request)
   end

@@ -1,42 +1,41 @@
 defmodule Quorate.Semaphore.Holder do
   @moduledoc false
-  # The process behind one place in a semaphore's queue (protocol H5). The queue is a group that is
-  # ordered by fencing token, and the holder is a member that never rejoins.
+  # The process behind one place in a semaphore's queue (protocol H5), which has a lease of its own.
   #
-  # 1. The holder waits for a local slot, joins the group, and watches it.
-  # 2. When `Quorate.Semaphore.Queue` grants the permit, the holder sends `:acquired` to the caller.
-  #    With a limit of 1, it first registers the semaphore's name, to exclude a plain lock.
+  # 1. The holder waits for a local slot, creates the lease, and starts a `Quorate.Semaphore.Waiter`.
+  # 2. When that has the permit, the holder's entry becomes a guarded one: the semaphore's name with
+  #    a limit of 1, and otherwise a member that never rejoins. The caller gets `:acquired`.
   # 3. The caller may have timed out, so the function starts only after the caller has sent `:run`.
   #    It runs as a `Quorate.Semaphore.Job` below the holder, so a loss of the permit stops it too.
-  # 4. The holder stops the job, releases its entries, and exits with `{:shutdown, outcome}`.
+  # 4. The holder stops the job, revokes the lease, and exits with `{:shutdown, outcome}`.
 
-  require Logger
-  alias Quorate.{Place, Semaphore}
-  alias Quorate.Semaphore.{Job, Queue, Request}
+  alias Quorate.{ClientConfig, Entry, Key, Limiter, Record, Renewer, Semaphore, Table}
+  alias Quorate.Semaphore.{Job, Request, Waiter}
 
   @typedoc """
-  - `permit`: the permit, whose `token` is `nil` until it is granted.
+  - `permit`: the permit, whose `token` and `member` are `nil` until it is granted.
   - `reply_to`: the alias of the caller, which is also the tag of all messages to the caller.
   - `slot`: the slot of `Quorate.request_slot/2`, which is released when the permit is granted.
-  - `watch`, `queue`: the watch of the group and the name, and what it has reported.
-  - `place`: the `Quorate.Place` with which a holder with a limit of 1 waits for the name, or
-    `:no_queue` if the name has no queue.
+  - `key`: the key of the holder's entry at the renewer.
+  - `waiter`: the process that waits for the permit, until it has ended.
+  - `watch`: the watch of the semaphore's name, for a permit with a limit above 1.
   - `job`: the processes that run and stop the function. There are none before `:run`.
-  - `logged`: the last reason to wait that was logged.
+  - `yielded`: true once the holder was asked to yield.
   """
   @type t :: %__MODULE__{
+          config: ClientConfig.t(),
           request: Request.t(),
           permit: %Semaphore{},
           reply_to: reference,
           slot: term,
-          watch: pid,
-          queue: Queue.t(),
-          place: pid | :no_queue | nil,
+          key: Entry.key(),
+          waiter: pid | nil,
+          watch: pid | nil,
           job: Job.t(),
-          logged: String.t() | nil
+          yielded: boolean
         }
-  @enforce_keys [:request, :permit, :reply_to, :slot, :watch, :queue]
-  defstruct @enforce_keys ++ [place: nil, job: %Job{}, logged: nil]
+  @enforce_keys [:config, :request, :permit, :reply_to, :slot, :key, :waiter]
+  defstruct @enforce_keys ++ [watch: nil, job: %Job{}, yielded: false]
 
   @typedoc """
   The reason for which a holder has ended.
@@ -44,17 +43,21 @@ defmodule Quorate.Semaphore.Holder do
   - `:done`: the job has ended. Its result, if it had one, was already sent to the caller.
   - `:raised`: an exit signal has ended the function.
   - `:cancelled`: the caller has timed out or died before the function started.
+  - `:yielded`: like `:done`, after the holder was asked to yield.
   - `:busy`: the caller has only one try, and would have had to wait.
   """
   @type outcome ::
           :done
           | {:raised, :exit, reason :: term, []}
           | :cancelled
+          | :yielded
           | :busy
           | {:lost | :refused | :unavailable | :unknown, why :: String.t()}
 
-  # The interval in ms at which the holder checks its permit if the view does not change.
+  # The interval in ms at which the holder checks its permit.
   @check_interval 1_000
+  # The function keeps running while the holder looks up a lock that its watch has reported.
+  @lock_timeout 500
   # The number of a client's callers that may wait in the shared queue beyond the limit.
   @extra_waiters 16
 
@@ -73,31 +76,29 @@ defmodule Quorate.Semaphore.Holder do
 
   ## Joining the queue
 
-  defp enqueue(%{permit: %{client: client} = permit} = request, reply_to) do
+  defp enqueue(%{permit: permit} = request, reply_to) do
     slot = await_slot(request)
+    {config, name} = Key.split({permit.client, permit.name})
+    entry = %Entry{key: {:place, {name, self()}}, pid: self(), name: name}
 
-    member = "#{node()}/#{Base.encode16(:crypto.strong_rand_bytes(8), case: :lower)}"
-    meta = %{limit: permit.limit}
-    Quorate.join({client, permit.group}, member: member, meta: meta, rejoin: false)
-
-    filters = [group: permit.group, name: permit.name]
-    {:ok, watch} = Quorate.watch(:changes, {client, filters}, active: :once)
-
-    permit = %{permit | member: member, holder: self()}
-    token = member_token(permit) || exit({:shutdown, lost()})
-
-    %__MODULE__{
-      request: request,
-      permit: permit,
-      reply_to: reply_to,
-      slot: slot,
-      watch: watch,
-      queue: %Queue{token: token}
-    }
+    with {:ok, entry} <- Limiter.run(config, fn -> Entry.with_lease(config, entry) end),
+         :ok <- Renewer.keep(config.name, entry) do
+      %__MODULE__{
+        config: config,
+        request: request,
+        permit: %{permit | holder: self()},
+        reply_to: reply_to,
+        slot: slot,
+        key: entry.key,
+        waiter: Waiter.start_link(config, request, entry)
+      }
+    else
+      {:error, outcome} -> exit({:shutdown, outcome})
+    end
   end
 
-  # Each waiter in the shared queue has a lease, and hears of every change of that queue. Local
-  # slots limit the number of this client's waiters there.
+  # Each waiter in the shared queue has a lease, and takes one of a server's few thousand streams.
+  # Local slots limit the number of this client's waiters there.
   defp await_slot(%{permit: permit} = request) do
     client = Process.monitor(permit.client)
     count = permit.limit + @extra_waiters
@@ -123,18 +124,10 @@ defmodule Quorate.Semaphore.Holder do
 
   defp loop(%__MODULE__{job: job} = state) do
     receive do
-      {:quorate, :changes, _key, changes} ->
-        Quorate.watch_next(state.watch)
-        update = &Queue.update(&2, state.permit.member, &1)
-        check(%{state | queue: Enum.reduce(changes, state.queue, update)})
-
-      {:place, _place, {:waiting, _reason}} ->
-        loop(state)
-
-      {:place, place, :granted} ->
-        verdict = try_acquire(%{state | place: nil, queue: %{state.queue | lock: nil}})
-        Place.stop(place)
-        continue(state, verdict)
+      {:quorate, :entries, _key, entries} ->
+        if lock = confirm_lock(state.permit, entries),
+          do: finish(state, {:lost, Waiter.describe_lock(state.permit.name, lock.owner)}),
+          else: loop(state)
 
       :run ->
         loop(%{state | job: Job.start(state.request.fun, state.permit)})
@@ -149,20 +142,29 @@ defmodule Quorate.Semaphore.Holder do
 
       {:DOWN, _, _, _caller, _} ->
         if job.task,
-          do: loop(%{state | job: Job.begin_stop(job, state.request)}),
+          do: loop(%{state | job: Job.begin_stop(job, state.request, :shutdown)}),
           else: finish(state, :cancelled)
+
+      {:EXIT, _guard, {:shutdown, {:quorate, :yielded, _name}}} when job.task == nil ->
+        finish(state, :yielded)
+
+      {:EXIT, pid, {:shutdown, {:quorate, :yielded, _name}} = reason} when pid != job.task ->
+        loop(%{state | job: Job.begin_stop(job, state.request, reason), yielded: true})
 
       {:EXIT, pid, reason} ->
         handle_exit(state, pid, reason)
     after
-      @check_interval -> check(state)
+      @check_interval ->
+        if state.waiter || Semaphore.held?(state.permit),
+          do: loop(state),
+          else: finish(state, lost())
     end
   end
 
   defp handle_exit(%{job: job} = state, pid, reason) do
     cond do
       pid == job.stopper and reason == :normal ->
-        finish(%{state | job: %Job{}}, :done)
+        finish(%{state | job: %Job{}}, if(state.yielded, do: :yielded, else: :done))
 
       # The stopper is still waiting for the processes that the task has started.
       pid == job.task and job.stopper != nil ->
@@ -176,8 +178,12 @@ defmodule Quorate.Semaphore.Holder do
         {:quorate, :refused, why} = reason
         finish(state, {:refused, why})
 
-      pid == state.place ->
-        loop(%{state | place: if(reason == {:shutdown, :no_queue}, do: :no_queue)})
+      pid == state.waiter ->
+        case reason do
+          {:shutdown, {:permit, response}} -> accept(%{state | waiter: nil}, response)
+          {:shutdown, outcome} -> finish(state, outcome)
+          _crash -> exit(reason)
+        end
 
       # Above all, this is the signal with which the client reports a lost membership or name.
       true ->
@@ -189,80 +195,50 @@ defmodule Quorate.Semaphore.Holder do
 
   ## Acquiring and keeping the permit
 
-  # The other functions of this section return `{:continue, state}` or `{:finish, outcome}`.
-  defp check(state) do
-    continue(state, if(state.permit.token == nil, do: try_acquire(state), else: confirm(state)))
-  end
+  defp accept(%{config: config, permit: permit} = state, %{"place" => place} = response) do
+    fields =
+      if permit.limit == 1,
+        do: %{key: {:name, permit.name}, place_token: place["token"]},
+        else: %{key: {:member, permit.group, place["member"], self()}, rejoin: false}
 
-  defp continue(_state, {:continue, state}), do: loop(state)
-  defp continue(state, {:finish, outcome}), do: finish(state, outcome)
+    granted = response["name"] || place
+    promote = &Entry.written(Map.merge(%{&1 | meta: granted["meta"]}, fields), granted)
 
-  defp try_acquire(%{permit: permit} = state) do
-    token = member_token(permit)
-    decision = if token, do: Queue.decide(state.queue, permit), else: :lost
+    case Renewer.promote(config.name, state.key, promote) do
+      :ok ->
+        permit = %{
+          permit
+          | member: place["member"],
+            token: Record.token(config, granted["token"])
+        }
 
-    case decision do
-      :lost -> {:finish, lost()}
-      :not_listed -> {:continue, state}
-      # The place is about to report that it has the name.
-      :granted when is_pid(state.place) -> {:continue, state}
-      :granted when permit.limit == 1 -> claim_name(state)
-      :granted -> grant(state, token)
-      {:wait, why} -> wait(state, why)
-      {:locked, why} -> wait(queue_for_name(state), why)
-      {:refused, why} -> {:finish, {:refused, why}}
+        Quorate.release_slot(state.slot)
+        reply(state, :acquired)
+        loop(%{state | permit: permit, key: fields.key, watch: watch_name(permit)})
+
+      {:taken, _pid} ->
+        finish(state, {:lost, "a local process that has lost the name is still running"})
+
+      {:error, {_kind, why}} ->
+        finish(state, {:lost, why})
     end
   end
 
-  # Candidates of an election pass the name on to each other, so it may never be free.
-  defp queue_for_name(%{place: nil, permit: %{limit: 1}, request: %{one_try: false}} = state) do
-    {config, _, name} = Quorate.split({state.permit.client, state.permit.name})
-    %{state | place: Place.start_link(config, name, %{limit: 1})}
+  # A plain lock knows nothing of the permits, so their holders have to give way.
+  defp watch_name(%{limit: 1}), do: nil
+
+  defp watch_name(permit) do
+    {:ok, watch} = Quorate.watch(:entries, {permit.client, name: permit.name})
+    watch
   end
 
-  defp queue_for_name(state), do: state
+  # The watch may be older than the permit, and still show the name of a previous holder.
+  defp confirm_lock(_permit, []), do: nil
 
-  defp claim_name(%{permit: permit} = state) do
-    key = {permit.client, permit.name}
-
-    case Quorate.register_name(key, self(), meta: %{limit: 1}) do
-      :yes ->
-        case Quorate.fetch_token(key) do
-          {:ok, token} -> grant(state, token)
-          :error -> {:finish, lost()}
-        end
-
-      :no ->
-        wait(state, "somebody else holds the name")
-    end
+  defp confirm_lock(permit, [shown]) do
+    Quorate.lookup({permit.client, permit.name}, timeout: @lock_timeout)
   catch
-    :exit, {:quorate, kind, why} when kind != :refused and not state.request.one_try ->
-      wait(state, why)
-  end
-
-  defp grant(state, token) do
-    with {:continue, state} <- confirm(put_in(state.permit.token, token)) do
-      Quorate.release_slot(state.slot)
-      reply(state, :acquired)
-      {:continue, state}
-    end
-  end
-
-  defp confirm(%{permit: permit} = state) do
-    lock = state.queue.lock
-
-    cond do
-      permit.limit > 1 and lock != nil -> {:finish, {:lost, Queue.describe_lock(permit, lock)}}
-      not Semaphore.held?(permit) -> {:finish, lost()}
-      true -> {:continue, state}
-    end
-  end
-
-  defp wait(%{request: %{one_try: true}}, _why), do: {:finish, :busy}
-
-  defp wait(state, why) do
-    if why != state.logged, do: log(:info, state.permit, "is waiting: #{why}")
-    {:continue, %{state | logged: why}}
+    :exit, {:quorate, _kind, _why} -> shown
   end
 
   ## Leaving the queue
@@ -272,30 +248,18 @@ defmodule Quorate.Semaphore.Holder do
     Job.abort(state.job, state.request)
 
     # Releasing before the caller continues keeps its next try from queueing behind this one.
-    unless match?({:lost, _why}, outcome), do: release(state.permit)
+    unless match?({:lost, _why}, outcome), do: release(state)
     exit({:shutdown, outcome})
   end
 
-  defp release(permit) do
-    if permit.limit == 1 and permit.token != nil and Semaphore.held?(permit),
-      do: Quorate.unregister_name({permit.client, permit.name})
-
-    Quorate.leave({permit.client, permit.group}, permit.member)
-  end
-
-  ## Helpers that the caller uses too
-
-  @doc "Returns the outcome of a holder whose entry is gone."
-  def lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
-
-  @doc "Returns the fencing token of a permit's membership, or `nil` if it may be lost."
-  def member_token(permit) do
-    case Quorate.fetch_member_token({permit.client, permit.group}, permit.member, permit.holder) do
-      {:ok, token} -> token
-      :error -> nil
+  # If the permit is no longer held, its key may already belong to another process.
+  defp release(%{config: config, permit: permit} = state) do
+    if permit.token == nil or Semaphore.held?(permit) do
+      keys = [name: permit.name, group: permit.group]
+      Table.writing(config, keys, fn -> Quorate.forget(config, state.key) end)
     end
   end
 
-  def log(level, permit, text),
-    do: Logger.log(level, "Quorate: a caller of the semaphore #{inspect(permit.name)} #{text}")
+  @doc "Returns the outcome of a holder whose entry is gone."
+  def lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
 end

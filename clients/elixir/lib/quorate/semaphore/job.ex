@@ -36,19 +36,19 @@ defmodule Quorate.Semaphore.Job do
   end
 
   @doc "Starts the stopper with the request's `shutdown` time, unless it is already running."
-  def begin_stop(%__MODULE__{stopper: nil, task: task} = job, request) do
+  def begin_stop(%__MODULE__{stopper: nil, task: task} = job, request, reason) do
     %{shutdown: shutdown, permit: %{name: name}} = request
-    stop = fn -> Quorate.stop_child(task, :shutdown, shutdown, name: name) end
+    stop = fn -> Quorate.stop_child(task, reason, shutdown, name: name) end
     %{job | stopper: spawn_link(stop)}
   end
 
-  def begin_stop(job, _request), do: job
+  def begin_stop(job, _request, _reason), do: job
 
-  @doc "Like `begin_stop/2`, for a job whose function has ended."
+  @doc "Like `begin_stop/3`, for a job whose function has ended."
   def clean_up(job, request) do
     # A function that has returned within its grace period has already consumed the first signal.
     if job.stopper, do: Process.exit(job.task, :shutdown)
-    begin_stop(job, request)
+    begin_stop(job, request, :shutdown)
   end
 
   @doc "Stops the task, if there is one, within the request's `stop_time`, and waits for it."
