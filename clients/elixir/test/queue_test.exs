@@ -81,6 +81,46 @@ defmodule QueueTest do
     assert_receive {:started, _, ^later, _}, 30_000
   end
 
+  test "a waiter that loses its permission is not granted the name later" do
+    port = Cluster.free_port()
+    Server.start(port)
+
+    token = fn arguments ->
+      hd(Regex.run(~r/quorate_[0-9a-f]{64}/, Server.quorate(port, ["credential" | arguments])))
+    end
+
+    admin_file = Path.join(Server.directory(), "admin")
+    File.write!(admin_file, token.(~w(create admin --admin)))
+    as_admin = ["--credential-file", admin_file]
+    options = [endpoints: [Server.url(port)], ttl: 600_000, timeout: 10_000]
+    admin = client(:cp, [credential_file: admin_file] ++ options)
+    clerk = client(:cp, [credential: token.(~w(create clerk --write job) ++ as_admin)] ++ options)
+    for name <- ~w(job job2), do: :yes = Quorate.register_name({admin, name}, self())
+
+    Process.flag(:trap_exit, true)
+    {:ok, singleton} = Singleton.start_link(name: {clerk, "job"}, child: Holder)
+    permit = Task.async(fn -> catch_exit(Semaphore.run({clerk, "job2"}, 1, & &1)) end)
+    {config, _name} = Quorate.Key.split({admin, nil})
+
+    waiters = fn name ->
+      {:ok, 200, body} = Quorate.Client.call(config, "GET", "/names/#{name}/description?")
+      body["waiters"]
+    end
+
+    for name <- ~w(job job2), do: until(fn -> waiters.(name) != [] end)
+    Server.quorate(port, ~w(credential update clerk --read job) ++ as_admin)
+    assert_receive {:EXIT, ^singleton, {:quorate, :refused, _}}, 30_000
+    assert {:quorate, :refused, _} = Task.await(permit, 30_000)
+
+    for name <- ~w(job job2) do
+      until(fn -> waiters.(name) == [] end)
+      Quorate.unregister_name({admin, name})
+      assert Quorate.lookup({admin, name}) == nil
+    end
+
+    Enum.each([clerk, admin], &stop_supervised!/1)
+  end
+
   test "without a place, a singleton watches the name", %{name: name, holder: holder} do
     {key, relay} = relayed(name, [])
     Relay.deny_places(relay)

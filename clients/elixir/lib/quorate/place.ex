@@ -13,7 +13,9 @@ defmodule Quorate.Place do
   # - `{:place, pid, {:waiting, owner | {:error, why}}}` whenever a request ends without the name.
   # - `{:place, pid, :granted}`. It then registers the name, and calls `stop/1` in any case.
   # - The exit signal `{:shutdown, :no_queue}` if it gets no place, and has to watch the name
-  #   instead. After any other exit signal, it has to try again.
+  #   instead.
+  # - The exit signal `{:shutdown, {:refused, why}}` if the servers reject it. After any other exit
+  #   signal, it has to try again.
 
   alias Quorate.{Client, Entry, Limiter, Owner, Renewer}
 
@@ -75,6 +77,9 @@ defmodule Quorate.Place do
 
       {:ok, 409, %{"code" => "name_taken"}} ->
         {:taken, nil}
+
+      {:ok, _status, %{"code" => code}} when code in ~w(lease_expired lease_unknown) ->
+        {:error, :lease_ended}
 
       # The lease keeps its place. A late attempt finds the name taken, or the lease revoked.
       {:error, _} = error ->

@@ -27,8 +27,9 @@ defmodule Quorate.Singleton do
   keeps the name for its `:shutdown` time, or until its deadline if that comes first. The singleton
   then waits at the back of the queue.
 
-  A waiting singleton logs who owns the name, or why no server responds. In `cp`, the candidates of
-  different clients get the name in the order of their arrival.
+  A waiting singleton logs who owns the name, or why no server responds. It exits with
+  `{:quorate, :refused, why}` if the servers reject it. In `cp`, the candidates of different clients
+  get the name in the order of their arrival.
 
   In `ap`, each side of a partition runs the process. When the partition heals, all but one of these
   processes are stopped.
@@ -253,6 +254,10 @@ defmodule Quorate.Singleton do
   end
 
   defp handle_place_exit(state, {:shutdown, :no_queue}), do: await_free_name(watch(state))
+
+  defp handle_place_exit(state, {:shutdown, {:refused, why}}),
+    do: {:stop, {:quorate, :refused, why}, state}
+
   defp handle_place_exit(state, _reason), do: retry_after(state, @retry_interval)
 
   # An owner that the watch has not reported yet may also exit before the watch sees it.
