@@ -56,6 +56,20 @@ defmodule PagesTest do
     assert error.message =~ "Start the client first"
   end
 
+  test "the documented service starts during an outage" do
+    port = Cluster.free_port()
+    start_supervised!({Quorate, endpoints: [Server.url(port)], timeout: 300})
+
+    [_] =
+      blocks = for [_, _, text] = block <- blocks("clients/elixir.md"), text =~ "defer", do: block
+
+    run(blocks)
+
+    Server.start(port)
+    Cluster.until(fn -> Server.quorate(port, ["members", "api"]) =~ "10.0.0.5:4000" end)
+    stop_supervised!(Quorate)
+  end
+
   test "the recipes work as printed" do
     blocks = for [_, "elixir", _] = block <- blocks("guides/recipes.md"), do: block
     assert length(blocks) > 3
