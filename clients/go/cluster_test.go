@@ -30,6 +30,8 @@ var (
 	program string
 	// shared serves the tests that disturb no server. Each of them uses its own prefix.
 	shared *cluster
+	// scratch is a directory that outlives each test.
+	scratch string
 
 	background = context.Background()
 )
@@ -44,9 +46,9 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 
-	dir := must(os.MkdirTemp("", "quorate-"))
-	defer os.RemoveAll(dir)
-	shared = startCluster(dir, 3)
+	scratch = must(os.MkdirTemp("", "quorate-"))
+	defer os.RemoveAll(scratch)
+	shared = startCluster(scratch, 3)
 	defer shared.killAll()
 	m.Run()
 }

@@ -1,6 +1,7 @@
 package quorate
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 )
@@ -26,30 +28,45 @@ func listing(t *testing.T, part string) string {
 	return ""
 }
 
-// build clones this module from a Git URL outside the checkout, and builds a program as the manual
-// describes, without any module proxy. It returns the program's path.
+// publish commits this module to a Git repository, and returns the variables with which Git finds
+// that at the manual's URL.
+var publish = sync.OnceValue(func() []string {
+	must(0, os.CopyFS(scratch+"/origin/quorate/clients/go", os.DirFS(".")))
+	replace(scratch+"/gitconfig", fmt.Sprintf("[user]\nname = test\nemail = test\n"+
+		"[url \"file://%s/origin/\"]\ninsteadOf = https://git.example.com/\n", scratch))
+	env := append(os.Environ(), "GIT_CONFIG_GLOBAL="+scratch+"/gitconfig")
+	env = append(env, "GIT_ALLOW_PROTOCOL=https:file")
+
+	git := exec.Command("sh", "-ec", "git init -b main; git add .; git commit -m test")
+	git.Dir = scratch + "/origin/quorate"
+	git.Env = env
+	must(git.Output())
+	return env
+})
+
+// building lets the first build compile this module for all later ones.
+var building sync.Mutex
+
+// build builds a program outside the checkout as the manual describes, without any module proxy. It
+// returns the program's path.
 func build(t *testing.T, source string) string {
+	building.Lock()
+	defer building.Unlock()
 	dir := t.TempDir()
-	succeeds(t, os.CopyFS(dir+"/origin/clients/go", os.DirFS(".")))
-	succeeds(t, os.Mkdir(dir+"/example", 0o700))
-	replace(dir+"/example/main.go", source)
+	replace(dir+"/main.go", source)
 
 	script := exec.Command("sh", "-ec", `
-		git init --quiet origin
-		git -C origin add .
-		git -C origin -c user.name=test -c user.email=test commit --quiet --message test
-		git clone --quiet "file://$PWD/origin" quorate
-		cd example
 		test -z "$(gofmt -l .)"
 		go mod init example
 		`+listing(t, "go mod edit"))
 	script.Dir = dir
 	// With the flags of the gate, the standard library is already compiled.
-	script.Env = append(os.Environ(), "GOPROXY=off", "GOFLAGS=-race", "GIT_CONFIG_GLOBAL=/dev/null")
+	script.Env = append(slices.Clone(publish()),
+		"GOPROXY=off", "GOFLAGS=-race -modcacherw", "GOMODCACHE="+scratch+"/modules")
 	if printed, err := script.CombinedOutput(); err != nil {
 		t.Fatalf("%v:\n%s", err, printed)
 	}
-	return dir + "/example/example"
+	return dir + "/example"
 }
 
 // workLog is the file in which workers log their steps. The order of its lines is the only clock.
@@ -147,6 +164,10 @@ func TestTheWorkerOfTheManualIsShortAndWorksOnASecuredCluster(t *testing.T) {
 
 func TestTheOtherExampleOfTheManualPrintsWhatItSays(t *testing.T) {
 	printsWhatItSays(t, listing(t, "client.Watch"))
+}
+
+func TestThePoolOfTheManualPrintsWhatItSays(t *testing.T) {
+	printsWhatItSays(t, listing(t, "client.RunShards"))
 }
 
 func TestTheExampleOfCheckpointsPrintsWhatItSays(t *testing.T) {
