@@ -76,7 +76,8 @@ func loadAccess(config Config, log *slog.Logger) (*access, error) {
 func tokenSource(config Config, log *slog.Logger) (func(context.Context) (string, error), error) {
 	switch {
 	case config.CredentialSource != nil && config.Credential+config.CredentialFile != "":
-		return nil, errors.New("CredentialSource replaces Credential and CredentialFile: remove those")
+		return nil, errors.New("CredentialSource replaces Credential and CredentialFile: " +
+			"remove those")
 
 	case config.CredentialSource != nil:
 		return func(ctx context.Context) (string, error) {

@@ -41,9 +41,9 @@ type Config struct {
 	// CredentialFile is a file with an access token, which is read for each request. It takes
 	// precedence over Credential (QUORATE_CREDENTIAL_FILE).
 	CredentialFile string
-	// CredentialSource returns the access token for each request, in place of the last two settings.
-	// It is called concurrently, so it should cache the token, and return when its context ends. An
-	// error counts as an outage.
+	// CredentialSource replaces those two settings, and returns the access token for each request.
+	// It should cache the token, allow concurrent calls, and return when its context ends. An error
+	// counts as an outage.
 	CredentialSource func(ctx context.Context) (string, error)
 
 	// TLSRoots is a PEM file with the CAs to trust instead of the system's (QUORATE_TLS_ROOTS).
@@ -58,9 +58,9 @@ type Config struct {
 	TLSConfig *tls.Config
 
 	// WrapTransport is called once for each server, and may add tracing or headers to its requests.
-	// The result has to pass each request on with its context or a child of it, and cannot retry it,
-	// because only the client knows which writes are safe to repeat. A request that several calls
-	// share has none of their contexts' values.
+	// The result has to pass each request on with its context or a child of it, and cannot retry
+	// it, because only the client knows which writes are safe to repeat. A request that several
+	// calls share has none of their contexts' values.
 	WrapTransport func(http.RoundTripper) http.RoundTripper
 
 	// Timeout limits a call with all its retries, unless its context ends earlier. The default is

@@ -256,8 +256,8 @@ func (c *Command) mistake() error {
 	case c.verb == "":
 		return errors.New("a Command is empty: create it with a function such as RegisterCommand")
 	case c.err == nil && c.ttl != 0:
-		return errors.New("the option TTL is only for Lead, Campaign, Acquire and KeepJoined of a " +
-			"Client: use one of those, or write through a lease from NewLease")
+		return errors.New("the option TTL is only for Lead, Campaign, Acquire and KeepJoined " +
+			"of a Client: use one of those, or write through a lease from NewLease")
 	}
 	return c.err
 }

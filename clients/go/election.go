@@ -270,7 +270,7 @@ func (w *waiter) wait(ctx context.Context, l *Lease) (any, error) {
 			taken = response
 			w.report(ErrNameTaken, err)
 
-			// A request with the place's fencing token never joins the semaphore again (protocol H5).
+			// With the place's fencing token, a request never joins again (protocol H5).
 			if place := taken.failure.Current; w.limit > 0 && place != nil {
 				placed := *r
 				placed.query = "&token=" + url.QueryEscape(place.Token.text)

@@ -311,7 +311,9 @@ func TestAMemberThatStartsDuringAnOutageWaitsForItsEnd(t *testing.T) {
 
 	result := make(chan error, 1)
 	go func() { result <- errorOf(c.KeepJoined(background, group, "a")) }()
-	until(t, "the first call has failed", func() bool { return log.String() != "" || len(result) > 0 })
+	until(t, "the first call has failed", func() bool {
+		return log.String() != "" || len(result) > 0
+	})
 	link.fault.Store(nil)
 	succeeds(t, receive(t, result))
 	must(direct.Member(background, group, "a"))

@@ -44,7 +44,7 @@ func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, erro
 	}
 }
 
-// startCopy returns an empty copy, and a channel that is closed when it has its state, or has failed.
+// startCopy returns an empty copy, and a channel that is closed at its first state or failure.
 func (c *Client) startCopy(filter Filter) (local *LocalCopy, hasState <-chan struct{}) {
 	local = &LocalCopy{
 		watcher: c.newWatcher(filter.query()),

@@ -18,7 +18,9 @@ func TestTheFilesThatAllClientsShareAreAcceptedOrRejected(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir() + "/"
 	succeeds(t, exec.Command("../../tests/data/access/generate", dir).Run())
-	read := func(file string) string { return strings.TrimSpace(string(must(os.ReadFile(dir + file)))) }
+	read := func(file string) string {
+		return strings.TrimSpace(string(must(os.ReadFile(dir + file))))
+	}
 	leaf := func(name string) *x509.Certificate {
 		return must(tls.LoadX509KeyPair(dir+name+".pem", dir+name+".key")).Leaf
 	}
@@ -45,8 +47,9 @@ func TestTheFilesThatAllClientsShareAreAcceptedOrRejected(t *testing.T) {
 			succeeds(t, err)
 			switch settings := a.tlsConfig(""); kind {
 			case "roots":
+				options := x509.VerifyOptions{Roots: settings.RootCAs}
 				for _, server := range []string{"old-server", "new-server"} {
-					succeeds(t, errorOf(leaf(server).Verify(x509.VerifyOptions{Roots: settings.RootCAs})))
+					succeeds(t, errorOf(leaf(server).Verify(options)))
 				}
 			case "token":
 				equal(t, must(a.token(background)), read("token.txt"))

@@ -38,10 +38,11 @@ func (c *Client) Acquire(
 // permitRequest returns the request that takes a place in a semaphore, and waits for its turn.
 func permitRequest(command *Command, limit int) *request {
 	fields := &command.fields
+	body := map[string]any{"owner": fields.Owner, "limit": limit, "lease": fields.Lease}
 	return &request{
 		method:  http.MethodPut,
 		path:    "semaphores/" + escapeSegment(fields.Name),
-		body:    encode(map[string]any{"owner": fields.Owner, "limit": limit, "lease": fields.Lease}),
+		body:    encode(body),
 		decode:  decodePermit,
 		isWrite: true,
 	}
@@ -90,7 +91,7 @@ func (c *Client) loseIfLocked(place *Held, name string) {
 	for place.valid.Err() == nil {
 		changed := local.Changed()
 		if err := local.Err(); err != nil {
-			place.end(fmt.Errorf("%w the permit, because its name cannot be watched: %w", ErrLost, err))
+			place.end(fmt.Errorf("%w the permit, because its watch has failed: %w", ErrLost, err))
 		}
 
 		// The copy may be older than the permit, and show a lock that has ended since.

@@ -16,7 +16,9 @@ func places(c *Client, name string) int {
 }
 
 // queueForPermit starts to acquire a permit, and returns once the waiter has its place.
-func queueForPermit(t *testing.T, ctx context.Context, c *Client, name string, limit int) <-chan *Held {
+func queueForPermit(
+	t *testing.T, ctx context.Context, c *Client, name string, limit int,
+) <-chan *Held {
 	before := places(c, name)
 	result := make(chan *Held, 1)
 	go func() {
@@ -65,11 +67,13 @@ func TestH5AWaiterWhosePlaceIsDeletedJoinsAgainAndAHolderStops(t *testing.T) {
 			c, name := begin(t)
 			var holders []*Held
 			for range limit {
-				holders = append(holders, must(c.Acquire(background, name, "holder", limit, TTL(shortTTL))))
+				permit := must(c.Acquire(background, name, "holder", limit, TTL(shortTTL)))
+				holders = append(holders, permit)
 			}
 			waiter := queueForPermit(t, background, c, name, limit)
 			// The waiter's place goes first, or it would get a permit.
-			for _, place := range slices.Backward(must(c.Members(background, name+"/waiters")).Entries) {
+			members := must(c.Members(background, name+"/waiters")).Entries
+			for _, place := range slices.Backward(members) {
 				succeeds(t, c.Leave(background, place.Group, place.Member))
 			}
 
@@ -102,8 +106,9 @@ func TestPermitsShareAWatchAndNeverRunBesideAPlainLock(t *testing.T) {
 	direct, name := begin(t)
 	link := newLink(t, shared.urls[0])
 	c := connect(t, Config{}, link.url)
-	succeeds(t, must(c.Acquire(background, name, "a", 3)).Release(background))
-	permits := []*Held{must(c.Acquire(background, name, "a", 3)), must(c.Acquire(background, name, "a", 3))}
+	acquire := func() *Held { return must(c.Acquire(background, name, "a", 3)) }
+	succeeds(t, acquire().Release(background))
+	permits := []*Held{acquire(), acquire()}
 
 	must(direct.Register(background, name, "lock"))
 	for _, permit := range permits {

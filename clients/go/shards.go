@@ -140,7 +140,7 @@ type worker struct {
 	lastShare int
 	// listedAt is when the worker first saw its own member.
 	listedAt time.Time
-	// isStandby is from the latest state that had that member, so that it rejoins in the same state.
+	// isStandby is kept while that member is missing, so that it rejoins in the same state.
 	isStandby bool
 
 	claims map[int]*claim
@@ -403,7 +403,8 @@ func (w *worker) onRegistered(c *claim, held *Held, err error) {
 // mayPass returns whether a worker that has joined its pool should outlast an error. That includes
 // an access token that is renewed late, because the worker's leases may outlast it too.
 func mayPass(err error) bool {
-	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrLost) || errors.Is(err, ErrUnauthorized)
+	return errors.Is(err, ErrUnavailable) || errors.Is(err, ErrLost) ||
+		errors.Is(err, ErrUnauthorized)
 }
 
 // startHandlers starts or releases the claims that have their name, but no handler yet.
@@ -443,7 +444,7 @@ func (w *worker) onFailure(c *claim, err error) {
 	now := time.Now()
 	w.retryAt[c.index] = now.Add(failurePause)
 	if w.health.recordFailure(c.index, w.lastShare, now, w.oldestStart(now)) {
-		go w.log.Error("quorate: all handlers are failing, so the worker leaves its shards to others",
+		go w.log.Error("quorate: all handlers fail, so the worker leaves its shards to others",
 			"for", w.health.pause)
 	}
 }
@@ -455,7 +456,7 @@ func (w *worker) release(c *claim) {
 	go func() {
 		err := c.held.Release(context.Background())
 		if err != nil {
-			go w.log.Warn("quorate: a shard may stay taken for a TTL", "shard", c.index, "error", err)
+			go w.log.Warn("quorate: a shard may stay taken for a TTL", "name", c.name, "error", err)
 		}
 		w.events <- func() { delete(w.claims, c.index) }
 	}()
@@ -468,8 +469,8 @@ func (w *worker) countOvertime() {
 			continue
 		}
 		if c.overtime += stepPeriod; w.isStuck(c) {
-			stuck := fmt.Errorf("%w: that of shard %d has not returned within %v after its context "+
-				"ended, so let this process exit", ErrHandlerStuck, c.index, w.pool.Grace)
+			stuck := fmt.Errorf("%w: that of shard %d has not returned within %v after its "+
+				"context ended, so let this process exit", ErrHandlerStuck, c.index, w.pool.Grace)
 			w.err = errors.Join(w.err, stuck)
 			w.stop(stuck)
 		}

@@ -30,7 +30,8 @@ func TestH6SharesFollowTheRecipe(t *testing.T) {
 			fmt.Sscan(strings.Replace(worker, "/", " ", 1), &meta.State, &meta.Shards)
 			// As text, the first fencing token would be the last one.
 			token := Token{fmt.Sprint(9 + i)}
-			members = slices.Insert(members, 0, Entry{Member: fmt.Sprint(i), Token: token, Meta: encode(meta)})
+			member := Entry{Member: fmt.Sprint(i), Token: token, Meta: encode(meta)}
+			members = slices.Insert(members, 0, member)
 			counts = append(counts, meta.Shards)
 		}
 
@@ -125,7 +126,7 @@ func (p *testPool) start(c *Client, pool Pool, handle handler) (stop func(), res
 	return stop, results
 }
 
-// awaitOwners waits until the running handlers have these workers, and returns how many have started.
+// awaitOwners waits until the handlers have these workers, and returns how many ever started.
 func (p *testPool) awaitOwners(want string) (starts int) {
 	p.t.Helper()
 	until(p.t, "the owners are "+want, func() bool {
@@ -145,7 +146,8 @@ func (p *testPool) awaitOwners(want string) (starts int) {
 func (p *testPool) awaitState(c *Client, worker, want string) (member Entry) {
 	p.t.Helper()
 	until(p.t, worker+" is "+want, func() bool {
-		return slices.ContainsFunc(must(c.Members(background, p.name+"/workers")).Entries, func(e Entry) bool {
+		members := must(c.Members(background, p.name+"/workers")).Entries
+		return slices.ContainsFunc(members, func(e Entry) bool {
 			member = e
 			return strings.HasPrefix(e.Member, worker+"/") && stateOf(e) == want
 		})
@@ -157,7 +159,8 @@ func TestH6APoolMovesOnlyTheShardsThatItHasTo(t *testing.T) {
 	c, p := newTestPool(t)
 	saveAtTheEnd := func(ctx context.Context, shard *Shard) error {
 		<-ctx.Done()
-		if _, err := c.Register(shard.Owned(), p.name+"/checkpoint", "a", shard.Guard()); err != nil {
+		_, err := c.Register(shard.Owned(), p.name+"/checkpoint", "a", shard.Guard())
+		if err != nil {
 			t.Error(err)
 		}
 		return nil
@@ -234,7 +237,8 @@ func TestAShardThatIsLostOrYieldedIsClaimedAgainWithoutAFailure(t *testing.T) {
 	c, p := newTestPool(t)
 	terms := make(chan *Shard, 3)
 	saves := make(chan error, 3)
-	p.start(c, Pool{Worker: "a", Shards: 1, TTL: 2 * shortTTL}, func(ctx context.Context, s *Shard) error {
+	pool := Pool{Worker: "a", Shards: 1, TTL: 2 * shortTTL}
+	p.start(c, pool, func(ctx context.Context, s *Shard) error {
 		terms <- s
 		<-ctx.Done()
 		saves <- errorOf(c.Register(s.Owned(), p.name+"/checkpoint", "a", s.Guard()))

@@ -56,7 +56,8 @@ func (c crawler) handle(ctx context.Context, shard *quorate.Shard) error {
 		if fetchErr == nil {
 			// During a handover, ctx has ended, but the shard is still owned.
 			checkpoint.Page++
-			_, err = c.Register(shard.Owned(), name, "crawl", quorate.Meta(checkpoint), shard.Guard())
+			meta := quorate.Meta(checkpoint)
+			_, err = c.Register(shard.Owned(), name, "crawl", meta, shard.Guard())
 		}
 		if errors.Is(err, quorate.ErrUnavailable) {
 			err = nil // The next checkpoint makes up for this one.

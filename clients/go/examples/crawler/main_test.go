@@ -23,7 +23,9 @@ type fakeRegistry struct {
 	saves   int
 }
 
-func (r *fakeRegistry) Whereis(context.Context, string, ...quorate.ReadOption) (quorate.Entry, error) {
+func (r *fakeRegistry) Whereis(
+	context.Context, string, ...quorate.ReadOption,
+) (quorate.Entry, error) {
 	return quorate.Entry{Meta: json.RawMessage(`{"page":7}`)}, nil
 }
 
@@ -63,10 +65,11 @@ func TestTheHandlerStopsWithItsShard(t *testing.T) {
 				return nil
 			}
 
-			crawler{registry, "test", fetch}.handle(shard.Context(), &quorate.Shard{Index: 3, Held: shard.Held})
+			worker := crawler{registry, "test", fetch}
+			worker.handle(shard.Context(), &quorate.Shard{Index: 3, Held: shard.Held})
 
 			if !slices.Equal(pages, []int{7, 8, 9}) || registry.saves != test.saves {
-				t.Errorf("it has fetched the pages %v, and saved %d checkpoints", pages, registry.saves)
+				t.Errorf("it has fetched %v, and saved %d checkpoints", pages, registry.saves)
 			}
 			for _, permit := range registry.permits {
 				if !errors.Is(context.Cause(permit.Context()), quorate.ErrReleased) {
@@ -150,7 +153,9 @@ func TestTheCrawlerIsShortAndContinuesAfterADeploy(t *testing.T) {
 	if !strings.Contains(log.String(), "in 5 ms") {
 		t.Errorf("the configuration was not used:\n%s", &log)
 	}
-	if shards, err := server.Client.Names(ctx, "crawl/shards/"); err != nil || len(shards.Entries) > 0 {
-		t.Errorf("the shards were not released: %v, %v", shards, err)
+	shards, err := server.Client.Names(ctx, "crawl/shards/")
+	check(err)
+	if len(shards.Entries) > 0 {
+		t.Errorf("the shards were not released: %v", shards.Entries)
 	}
 }
