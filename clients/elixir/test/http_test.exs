@@ -77,6 +77,16 @@ defmodule HTTPTest do
     Task.shutdown(lookup)
   end
 
+  test "the host header omits the scheme's own port" do
+    for {url, host} <- [
+          {"https://db", "db"},
+          {"https://db:443", "db"},
+          {"http://db:443", "db:443"},
+          {"[::1]:80", "[::1]"}
+        ],
+        do: assert(Quorate.Servers.endpoint(url, "http").authority == host)
+  end
+
   test "a chunked body may be split anywhere" do
     bytes = "2;a=b\r\nab\r\nA\r\n0123\r\n6789\r\n0\r\nname: value\r\n\r\n"
     {:ok, body} = Body.new(200, ["transfer-encoding: chunked"])

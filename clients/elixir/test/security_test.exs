@@ -119,6 +119,61 @@ defmodule SecurityTest do
     end
   end
 
+  test "the shared CA, key and token files are accepted or rejected as in all clients" do
+    dir = Server.directory()
+    path = &Path.join(dir, &1)
+    {_, 0} = System.cmd(Path.expand("../../../tests/data/access/generate", __DIR__), [dir])
+    Process.flag(:trap_exit, true)
+
+    # Returns what a client would use for its next request, or the error of its start.
+    load = fn files ->
+      {token_file, ssl} = Keyword.pop(files, :credential_file)
+      options = [name: Files, endpoints: ["https://127.0.0.1:1"], credential_file: token_file]
+
+      with {:ok, pid} <- Quorate.start_link([ssl: ssl] ++ options) do
+        {config, _name} = Quorate.Key.split({Files, nil})
+        used = {config.credential.(), Keyword.take(config.ssl.(), [:cacerts, :cert, :key])}
+        GenServer.stop(pid)
+        used
+      end
+    end
+
+    File.write!(path.("both.pem"), Enum.map(~w(old-ca.pem new-ca.pem), &File.read!(path.(&1))))
+
+    names = [
+      cacertfile: "both.pem",
+      certfile: "client.pem",
+      keyfile: "client.key",
+      credential_file: "token.txt"
+    ]
+
+    plain = for {option, name} <- names, do: {option, path.(name)}
+    assert {"quorate_" <> _, [cacerts: [_, _], cert: [_], key: _]} = expected = load.(plain)
+
+    options = %{
+      "roots" => :cacertfile,
+      "cert" => :certfile,
+      "key" => :keyfile,
+      "token" => :credential_file
+    }
+
+    for line <- String.split(File.read!(path.("expected.tsv")), "\n", trim: true) do
+      [kind, file, verdict] = String.split(line, "\t")
+      result = load.(Keyword.put(plain, options[kind], path.(file)))
+
+      if verdict == "accepted" do
+        assert {file, result} == {file, expected}
+      else
+        assert {_file, {:error, {%ArgumentError{message: message}, _}}} = {file, result}
+        assert message =~ file
+        refute inspect(result, limit: :infinity) =~ ~r/BEGIN|quorate_[0-9a-f]{64}/
+
+        # The name is free only when the process has exited.
+        assert_receive {:EXIT, _, {%ArgumentError{}, _}}, 30_000
+      end
+    end
+  end
+
   test "a self-signed certificate has to be current, and meant for a server" do
     dir = Server.directory()
     script = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout key 2>log"

@@ -66,7 +66,9 @@ defmodule Quorate.Reload do
 
   defp follow_identity(client, options) do
     if options[:certfile] && !options[:cert] && !options[:key] do
-      paths = [options[:certfile], options[:keyfile] || options[:certfile]]
+      [certfile, keyfile] = paths = [options[:certfile], options[:keyfile] || options[:certfile]]
+      check_file!(:certfile, certfile, "complete certificates", &Input.certificates!/1)
+      check_file!(:keyfile, keyfile, "a complete private key", &find_key/1)
       parse = &parse_identity(&1, options[:password])
       [{[:certfile, :keyfile], follow({client, :identity}, paths, parse)}]
     else
@@ -74,7 +76,14 @@ defmodule Quorate.Reload do
     end
   end
 
-  # A file that has never been valid is left to `:ssl`, which reports the reason to the caller.
+  defp check_file!(option, path, wanted, parse) do
+    bytes = read(path)
+
+    if bytes && !parse_contents([bytes], fn [text] -> parse.(text) end),
+      do: raise(ArgumentError, "Quorate: #{option} #{path} has to contain #{wanted} in PEM form")
+  end
+
+  # Any other file that has never been valid is left to `:ssl`, which reports the reason to the caller.
   defp substitute({keys, current}, options) do
     case current.() do
       nil -> options
@@ -106,7 +115,7 @@ defmodule Quorate.Reload do
         # Concurrent requests may all notice the change, but only one of them reports it.
         <<mark::63, _::bits>> = digest
         is_first = :atomics.exchange(file.reported, 1, mark) != mark
-        value = parse(file, contents) || keep_previous(file, previous.(), is_first)
+        value = parse_contents(contents, file.parse) || keep_previous(file, previous.(), is_first)
 
         # The function keeps the secret out of `:persistent_term.get/0`.
         :persistent_term.put(file.key, {digest, fn -> value end})
@@ -115,8 +124,8 @@ defmodule Quorate.Reload do
   end
 
   # The reason is dropped, because an exception may contain the secret.
-  defp parse(file, contents) do
-    contents |> Enum.map(&Input.decode/1) |> file.parse.()
+  defp parse_contents(contents, parse) do
+    contents |> Enum.map(&Input.decode/1) |> parse.()
   catch
     _, _ -> nil
   end
@@ -139,6 +148,7 @@ defmodule Quorate.Reload do
          {:ok, {:ok, bytes}} <- File.open(path, [:raw, :read], &:file.read(&1, size + 1)) do
       bytes
     else
+      {:ok, :eof} -> ""
       _ -> nil
     end
   end
@@ -153,14 +163,15 @@ defmodule Quorate.Reload do
 
   defp parse_identity([cert_pem, key_pem], password) do
     [leaf | _] = chain = Input.certificates!(cert_pem)
-    entry = key_pem |> Input.pem_entries() |> Enum.find(&private_key?/1)
     password = if is_function(password), do: password.(), else: password
-    key = :public_key.pem_entry_decode(entry, to_charlist(password))
+    key = :public_key.pem_entry_decode(find_key(key_pem), to_charlist(password))
 
     key_type = elem(key, 0)
     encoded = {key_type, :public_key.der_encode(key_type, key)}
     if matches?(leaf, key), do: [cert: chain, key: encoded]
   end
+
+  defp find_key(pem), do: pem |> Input.pem_entries() |> Enum.find(&private_key?/1)
 
   defp private_key?({type, _der, _encryption}),
     do: String.ends_with?(Atom.to_string(type), ["PrivateKey", "PrivateKeyInfo"])

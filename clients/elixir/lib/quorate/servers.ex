@@ -74,7 +74,8 @@ defmodule Quorate.Servers do
       %{
         url: url,
         tls: scheme == "https",
-        authority: authority,
+        # The host rules of proxies usually lack the default port.
+        authority: String.replace_suffix(authority, ":#{URI.default_port(scheme)}", ""),
         name: name,
         address: address,
         port: port
