@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Union
+from typing import Any, Callable, Union
 
 from .encoding import encode, segment
 
@@ -76,25 +76,25 @@ class Entry:
     @classmethod
     def read_rows(cls, rows: Iterable[str]) -> list[Entry]:
         """Parses entries from the tab-separated rows of a list or of a watch's state. All but
-        the first columns are left to `_LazyField`, because most are never read."""
+        the first columns are left to `_Column`, because most are never read."""
+        # Touching `__dict__` would create a second object for each entry, and the garbage collector
+        # already takes half of the time.
+        store = object.__setattr__
         entries = []
         for row in rows:
             flags, key, holder, rest = row.split("\t", 3)
             entry = object.__new__(cls)
-            fields = entry.__dict__
             if flags[:1] == "n":
-                fields["name"] = key
-                fields["owner"] = holder
-                fields["group"] = fields["member"] = ""
+                store(entry, "name", key)
+                store(entry, "owner", holder)
             elif flags[:1] == "m":
-                fields["name"] = fields["owner"] = ""
-                fields["group"] = key
-                fields["member"] = holder
+                store(entry, "group", key)
+                store(entry, "member", holder)
             else:
                 raise ValueError(f"a row has the flags {flags!r}")
             if "l" in flags:
-                fields["lingering"] = True
-            fields["_columns"] = rest
+                store(entry, "lingering", True)
+            store(entry, "_columns", rest)
             entries.append(entry)
         return entries
 
@@ -112,40 +112,49 @@ class Entry:
         return f"<Entry {key!r}: {holder!r}, token {self.token}{note}>"
 
 
-class _LazyField:
-    """Parses a field of an `Entry` on its first use. Python asks only if the entry lacks it."""
+class _Column:
+    """Parses a field of an `Entry` from its row. Python asks only if the entry lacks the field. The
+    columns are the fencing token, the revision, the lease, the node, the time and the metadata."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, parse: Callable[[list[str]], object]) -> None:
+        self._parse = parse
 
-    def __get__(self, entry: Entry | None, _: type) -> object:
+    def __get__(self, entry: Any, _: type) -> object:
+        return self if entry is None else self._parse(entry._columns.split("\t"))
+
+
+class _MetaColumn:
+    """Like `_Column`, but keeps the result, because metadata may be large."""
+
+    def __get__(self, entry: Any, _: type) -> object:
         if entry is None:
             return self
 
-        # `lease` is set last, because another thread may be reading the same entry.
-        fields = entry.__dict__
-        if "lease" not in fields:
-            token, revision, lease, _node, millis, meta = fields["_columns"].split("\t")[:6]
-            fields["token"] = read_token(token)
-            fields["revision"] = revision or token
-            fields["meta_omitted"] = not meta
-            fields["_meta"] = meta
-            fields["_millis"] = millis
-            fields["lease"] = lease or None
-
-        if self._name == "since":
-            fields["since"] = _format_time(int(fields["_millis"]))
-        elif self._name == "meta" and entry.meta_omitted:
+        text = entry._columns.split("\t")[5]
+        if not text:
             advice = "read it with client.whereis()" if entry.name else "list it with meta=True"
             raise MetaOmitted(f"the metadata of {entry!r} was omitted: {advice}")
-        elif self._name == "meta":
-            text = fields["_meta"]
-            fields.setdefault("meta", {} if text == "{}" else json.loads(text))
-        return fields[self._name]
+        meta = {} if text == "{}" else json.loads(text)
+        object.__setattr__(entry, "meta", meta)
+        return meta
 
 
-for _name in ("meta", "lease", "token", "since", "revision", "meta_omitted"):
-    setattr(Entry, _name, _LazyField(_name))
+#: What an entry has in place of the fields that `read` or `read_rows` has left out.
+_FALLBACKS = {
+    "name": "",
+    "owner": "",
+    "group": "",
+    "member": "",
+    "token": _Column(lambda columns: read_token(columns[0])),
+    "revision": _Column(lambda columns: columns[1] or columns[0]),
+    "lease": _Column(lambda columns: columns[2] or None),
+    "since": _Column(lambda columns: _format_time(int(columns[4]))),
+    "meta_omitted": _Column(lambda columns: not columns[5]),
+    "meta": _MetaColumn(),
+    "_columns": "\t" * 5,
+}
+for _name, _fallback in _FALLBACKS.items():
+    setattr(Entry, _name, _fallback)
 
 
 def _format_time(millis: int) -> str:

@@ -19,7 +19,7 @@ import math
 import os
 import threading
 import time
-from typing import Callable, NamedTuple
+from typing import Callable
 
 from .. import aio
 from ..entries import Change, Entry, Event, entry_path
@@ -37,16 +37,10 @@ WAIT_MAX = 0.25
 STORED = ("registered", "updated", "joined")
 
 
-class _Key(NamedTuple):
-    """The identity of an entry. A name has an empty group, so names sort before members."""
-
-    group: str
-    member: str
-    name: str
-
-    @classmethod
-    def of(cls, entry: Entry) -> _Key:
-        return cls(entry.group, entry.member, entry.name)
+def _key(entry: Entry) -> str:
+    """Returns the identity of an entry, by which names sort before members. No part of it can have
+    a control character. Unlike a tuple, a string costs the garbage collector nothing."""
+    return f"\0{entry.name}" if entry.name else f"{entry.group}\0{entry.member}"
 
 
 class LocalCopy:
@@ -66,11 +60,11 @@ class LocalCopy:
         self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
 
-        self._entries: dict[_Key, Entry] = {}
+        self._entries: dict[str, Entry] = {}
         #: The sorted entries, computed only when somebody reads them.
         self._sorted: Listing | None = None
         #: The entries that are still listed here, although the server does not show them.
-        self._missing: set[_Key] = set()
+        self._missing: set[str] = set()
         #: The pages of the state that is being received, or None once the state is complete.
         self._pages: list[Entry] | None = []
         #: True once the first state is complete.
@@ -129,7 +123,7 @@ class LocalCopy:
 
     def find(self, name: str) -> Entry | None:
         with self._lock:
-            return self._entries.get(_Key("", "", name))
+            return self._entries.get(f"\0{name}")
 
     def close(self) -> None:
         # A forked process must not shut down its parent's connection.
@@ -170,7 +164,7 @@ class LocalCopy:
     def _fetch(self, omitted: Entry) -> Entry:
         """Returns an entry with its value. If the entry has changed since, its value stays omitted
         until the event of that change, because a newer one would not fit the other entries."""
-        found = self._entries.get(_Key.of(omitted))
+        found = self._entries.get(_key(omitted))
         if found and found.revision == omitted.revision and not found.meta_omitted:
             return found
 
@@ -217,7 +211,7 @@ class LocalCopy:
             self._entries.pop(self._missing.pop(), None)
 
     def _apply_state(self, entries: list[Entry]) -> None:
-        state = {_Key.of(entry): entry for entry in entries}
+        state = {_key(entry): entry for entry in entries}
         self._missing = self._entries.keys() - state.keys()
         self._entries.update(state)
         self._has_state = True
@@ -226,7 +220,7 @@ class LocalCopy:
         if not change.entry:
             return
 
-        key = _Key.of(change.entry)
+        key = _key(change.entry)
         if change.kind in STORED:
             self._entries[key] = change.entry
             self._missing.discard(key)
