@@ -13,8 +13,11 @@ The renewer never runs two of the public functions for the same lease at the sam
 
 from __future__ import annotations
 
+import logging
+
 from ..entries import name_path
 from ..errors import Error, Refused
+from ..runtime.background import log
 from ..runtime.clock import now
 from ..transport.response import Reply
 from . import losses, repair
@@ -140,6 +143,8 @@ def handle_failure(lease: LeaseState, error: Exception) -> None:
     """Retries after a failed keep-alive or replacement, unless a rejection has ended the lease."""
     if isinstance(error, Refused) and not error.retryable and not lease.is_replaceable:
         if error.yielded:
+            if not lease.lost():
+                log(logging.WARNING, f"{lease.subject()}: {losses.yielded()}")
             lease.begin_yield()
             # Later keep-alives renew nothing, but still notice a revocation.
             lease.keep_alive_in(lease.period)

@@ -221,8 +221,6 @@ class LeaseState:
                 return
             reason = self._yield = losses.yielded()
             self.changed.notify_all()
-
-        log(logging.WARNING, f"{self.subject()}: {reason}")
         self._notify(self._early_listeners, reason)
 
     def _notify(self, listeners: list[Listener], reason: LeaseLost) -> None:
