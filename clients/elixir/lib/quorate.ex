@@ -355,7 +355,7 @@ defmodule Quorate do
         do: &Transaction.put(&1, name, body, options[:if_match], guards),
         else: &Record.put(&1, name, body, options[:if_match])
 
-    case Table.writing(config, [{:name, name}], fn -> within(config, options[:timeout], write) end) do
+    case Table.writing(config, [name: name], fn -> within(config, options[:timeout], write) end) do
       :conflict -> {:error, :conflict}
       {:error, {_kind, _why} = reason} -> fail!(reason)
       result -> result

@@ -2,7 +2,7 @@ defmodule LateWritesTest do
   # An attempt that the client has abandoned must not undo a later write, whenever it arrives.
   use Case, async: true
 
-  alias Quorate.{Client, Entry, Fence, Renewer}
+  alias Quorate.{Client, Entry, Epoch, Renewer}
 
   # Longer than any test waits, so that lease expiry cannot make a test pass.
   @long 600_000
@@ -58,7 +58,7 @@ defmodule LateWritesTest do
     Relay.hold_next(relay, "PUT", :never)
     task = Task.async(Entry, :claim, [%{config | timeout: 1_000}, member(key)])
     assert {:error, {:unknown, _}} = Task.await(task, 30_000)
-    assert Fence.epoch(member(key).fence) > 0
+    assert Epoch.current(member(key).epoch) > 0
   end
 
   test "cp: after an abandoned attempt, only the registry's response is definite", %{name: name} do
@@ -76,7 +76,7 @@ defmodule LateWritesTest do
     entry = Renewer.find(config.name, {:name, name})
 
     raise_epoch = fn epoch ->
-      options = [headers: [Fence.header(entry.fence, epoch)]]
+      options = [headers: [Epoch.header(entry.epoch, epoch)]]
       path = Entry.path(entry.key) <> "?"
       {:ok, 200, _} = Client.call(config, "PUT", path, Entry.body(entry), options)
     end
@@ -131,26 +131,26 @@ defmodule LateWritesTest do
   end
 
   test "only writes that are harmless at any later time are resent" do
-    [fenced, unfenced] = [Fence.new("a", 1), Fence.new("a", nil)]
+    [fenced, unfenced] = [Epoch.new("a", 1), Epoch.new("a", nil)]
     batch = &{"POST", "/batch?", %{commands: &1}}
     join = %{join: %{}}
 
     for {{method, path, body}, options, modes} <- [
-          {{"PUT", "/names/x?", %{}}, [fences: [fenced]], [:cp, :ap]},
-          {{"PUT", "/names/x?", %{}}, [fences: [unfenced]], [:ap]},
+          {{"PUT", "/names/x?", %{}}, [epochs: [fenced]], [:cp, :ap]},
+          {{"PUT", "/names/x?", %{}}, [epochs: [unfenced]], [:ap]},
           {{"PUT", "/names/keepalive?", %{}}, [], []},
-          {{"PUT", "/names/x?token=7&", %{}}, [fences: [fenced]], []},
-          {{"PUT", "/names/x?", %{}}, [fences: [fenced], headers: ["if-none-match: *"]], []},
+          {{"PUT", "/names/x?token=7&", %{}}, [epochs: [fenced]], []},
+          {{"PUT", "/names/x?", %{}}, [epochs: [fenced], headers: ["if-none-match: *"]], []},
           {{"DELETE", "/names/x?token=7&", nil}, [], [:cp, :ap]},
           {{"DELETE", "/names/x?", nil}, [], []},
           {{"POST", "/leases?", %{}}, [], [:cp, :ap]},
           {{"POST", "/leases?", %{lease: "chosen"}}, [], []},
-          {{"DELETE", "/leases/a?", nil}, [fences: [unfenced]], [:cp, :ap]},
+          {{"DELETE", "/leases/a?", nil}, [epochs: [unfenced]], [:cp, :ap]},
           {{"DELETE", "/leases/a?", nil}, [], []},
-          {batch.([join]), [fences: [fenced]], [:cp, :ap]},
-          {batch.([join, join]), [fences: [fenced, Fence.new("b", 1)]], [:ap]},
+          {batch.([join]), [epochs: [fenced]], [:cp, :ap]},
+          {batch.([join, join]), [epochs: [fenced, Epoch.new("b", 1)]], [:ap]},
           {batch.([join]), [], []},
-          {batch.([%{register: %{token: "7"}}]), [fences: [fenced]], []},
+          {batch.([%{register: %{token: "7"}}]), [epochs: [fenced]], []},
           {batch.([%{unregister: %{token: "7"}}]), [], [:cp, :ap]}
         ] do
       resent? = &Quorate.Request.new(%{mode: &1}, method, path, body, options).may_be_resent

@@ -10,7 +10,7 @@ defmodule Quorate.Client do
   # The parts, in reading order:
   #
   # - `Request`, `Response`: one attempt at one server, and the meaning of its result.
-  # - `Fence`: the epoch of a lease, which makes abandoned attempts harmless.
+  # - `Epoch`: the epoch of a lease, which makes abandoned attempts harmless.
   # - `Call`, `CallOnce`: the failover of a request that may be resent, and of one that may not.
   # - `Probes`, `Agreement`: the handling of silent servers, and of servers that reject the client.
   # - `Search`: the search for a better server in `ap`.

@@ -4,7 +4,7 @@ defmodule Quorate.Entry do
   # own lease, so after any failure it expires once that lease is no longer renewed. It also means
   # that revoking the lease never deletes an entry that another process has created since.
 
-  alias Quorate.{Client, Clock, Fence, Owner, Release, Renewer, Response, Rows, Search, Validity}
+  alias Quorate.{Client, Clock, Epoch, Owner, Release, Renewer, Response, Rows, Search, Validity}
 
   @typedoc """
   A name, one process's membership, or a place, which has only a lease. That is a `Quorate.Place`,
@@ -26,7 +26,7 @@ defmodule Quorate.Entry do
 
   The registration:
 
-  - `fence`: the `Quorate.Fence` of `lease`.
+  - `epoch`: the `Quorate.Epoch` of `lease`.
   - `token`: the fencing token, or `nil` while the entry is missing from the registry.
   - `place_token`: for the name of a semaphore, the fencing token of its place under the same lease.
   - `digest`: the digest in a keep-alive response that confirms these fencing tokens.
@@ -59,7 +59,7 @@ defmodule Quorate.Entry do
           meta: map,
           rejoin: boolean,
           lease: String.t() | nil,
-          fence: Fence.t() | nil,
+          epoch: Epoch.t() | nil,
           token: String.t() | nil,
           place_token: String.t() | nil,
           digest: String.t() | nil,
@@ -83,7 +83,7 @@ defmodule Quorate.Entry do
   @enforce_keys [:key, :pid, :name]
   defstruct @enforce_keys ++
               [meta: %{}, rejoin: true] ++
-              [lease: nil, fence: nil, token: nil, place_token: nil, digest: nil, renewed: nil] ++
+              [lease: nil, epoch: nil, token: nil, place_token: nil, digest: nil, renewed: nil] ++
               [former: [], former_grants: [], stand_in: nil, deferred: false, rejection: nil] ++
               [revision: nil, meta_digest: nil, writing_since: nil] ++
               [guard: nil, monitor: nil, lost: false, yielded: false, cause: nil] ++
@@ -166,7 +166,7 @@ defmodule Quorate.Entry do
     %{
       without_token(entry)
       | lease: nil,
-        fence: nil,
+        epoch: nil,
         former: Enum.take(leases(entry), @former_max)
     }
   end
@@ -184,12 +184,12 @@ defmodule Quorate.Entry do
     case Client.request(config, "POST", "/leases?", %{ttl_ms: config.ttl}) do
       {:ok, 201, %{"lease" => lease}, origin} ->
         Search.start(config, origin)
-        fence = Fence.new(lease, Response.incarnation(origin.headers))
+        epoch = Epoch.new(lease, Response.incarnation(origin.headers))
 
         # If `cp` ignored the lease's epochs, a late attempt could undo a later write.
-        if config.mode == :cp and not Fence.enforced?(fence),
+        if config.mode == :cp and not Epoch.enforced?(epoch),
           do: Client.outdated(),
-          else: {:ok, %{entry | lease: lease, fence: fence, renewed: renewed}}
+          else: {:ok, %{entry | lease: lease, epoch: epoch, renewed: renewed}}
 
       other ->
         Client.failure(other)
@@ -208,7 +208,7 @@ defmodule Quorate.Entry do
         with {:ok, entry} <- with_lease(config, entry), do: put_or_release(config, entry, "")
 
       place ->
-        heir = Map.merge(entry, Map.take(place, [:lease, :fence, :renewed]))
+        heir = Map.merge(entry, Map.take(place, [:lease, :epoch, :renewed]))
 
         # The lease of the place may have ended, which must not fail the registration.
         with {:error, {:refused, _}} <-
@@ -238,7 +238,7 @@ defmodule Quorate.Entry do
   defp put(config, entry, condition) do
     path = path(entry.key) <> "?" <> condition
 
-    case Client.call(config, "PUT", path, body(entry), fences: [entry.fence]) do
+    case Client.call(config, "PUT", path, body(entry), epochs: [entry.epoch]) do
       {:ok, status, %{"token" => _} = json} when status in [200, 201] ->
         {:ok, written(entry, json)}
 

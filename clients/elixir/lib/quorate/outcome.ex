@@ -28,7 +28,7 @@ defmodule Quorate.Outcome do
   @type action :: {:update | :repair | :release, Entry.t()} | :ignore
 
   # The fields of an entry that describe its registration, and its last acknowledged write.
-  @registration [:lease, :fence, :former, :token, :former_grants, :digest, :deferred, :rejection]
+  @registration [:lease, :epoch, :former, :token, :former_grants, :digest, :deferred, :rejection]
   @last_write [:token, :digest, :revision, :meta_digest]
 
   @doc """

@@ -67,7 +67,7 @@ defmodule Quorate.Place do
     options = [headers: ["quorate-wait: #{time}"], timeout: config.timeout + time]
     path = Entry.path({:name, entry.name}) <> "?"
 
-    case Client.call(config, "PUT", path, body, [fences: [entry.fence]] ++ options) do
+    case Client.call(config, "PUT", path, body, [epochs: [entry.epoch]] ++ options) do
       {:ok, status, %{"token" => token}} when status in [200, 201] ->
         {:granted, token}
 

@@ -124,7 +124,7 @@ defmodule Quorate.Record do
     condition = if Entry.name?(entry), do: "token=#{Entry.encode(entry.token)}&"
     path = "#{Entry.path(entry.key)}?#{condition}"
 
-    case Client.call(config, "PUT", path, Entry.body(entry), [fences: [entry.fence]] ++ options) do
+    case Client.call(config, "PUT", path, Entry.body(entry), [epochs: [entry.epoch]] ++ options) do
       {:ok, status, json} when status in [200, 201] -> {:written, json}
       {:ok, status, _} when status in [404, 410, 412] -> :missing
       other -> Client.failure(other)

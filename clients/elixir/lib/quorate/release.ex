@@ -81,7 +81,7 @@ defmodule Quorate.Release do
   defp revoke(config, entry) do
     path = "/leases/#{Entry.encode(entry.lease)}?"
     headers = if entry.cause == :expiry, do: ["quorate-cause: expiry"], else: []
-    options = [fences: [entry.fence], headers: headers]
+    options = [epochs: [entry.epoch], headers: headers]
     with {:ok, _status, _body} <- Client.call(config, "DELETE", path, nil, options), do: :ok
   end
 

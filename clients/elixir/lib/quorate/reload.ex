@@ -83,7 +83,7 @@ defmodule Quorate.Reload do
       do: raise(ArgumentError, "Quorate: #{option} #{path} has to contain #{wanted} in PEM form")
   end
 
-  # Any other file that has never been valid is left to `:ssl`, which reports the reason to the caller.
+  # Any other file that has never been valid is left to `:ssl`, which reports the reason.
   defp substitute({keys, current}, options) do
     case current.() do
       nil -> options

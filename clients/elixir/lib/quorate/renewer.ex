@@ -15,7 +15,7 @@ defmodule Quorate.Renewer do
 
   use GenServer, shutdown: 10_000
 
-  alias Quorate.{ClientConfig, Clock, Entry, Feeds, Fence, Guard, Limiter, Log, Outcome}
+  alias Quorate.{ClientConfig, Clock, Entry, Epoch, Feeds, Guard, Limiter, Log, Outcome}
   alias Quorate.{ProcessTree, Release, Renewal, Slots, Table}
   alias Quorate.HTTP.Pool
   alias Quorate.Renewer.{Bindings, Releases, Repairs}
@@ -222,8 +222,8 @@ defmodule Quorate.Renewer do
 
       entry ->
         # A repair of a missing entry may have an attempt in flight, with the old metadata.
-        if entry.token == nil and entry.fence != nil,
-          do: Fence.raise_to(entry.fence, Fence.epoch(entry.fence) + 1)
+        if entry.token == nil and entry.epoch != nil,
+          do: Epoch.raise_to(entry.epoch, Epoch.current(entry.epoch) + 1)
 
         {:reply, entry, put(state, %{entry | writing_since: Clock.now()})}
     end

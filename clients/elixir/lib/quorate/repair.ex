@@ -9,7 +9,7 @@ defmodule Quorate.Repair do
   #    second request *takes over* those names, by naming the fencing token that it replaces.
   #
   # In `cp`, each member gets a request of its own, because a request carries the epoch of only one
-  # lease; see `Quorate.Fence`.
+  # lease; see `Quorate.Epoch`.
   #
   # A *claim* is `{entry, replaced}`, with that fencing token, or with `nil` in the first request.
 
@@ -123,9 +123,9 @@ defmodule Quorate.Repair do
   # Returns the server's result for each claim, `:no_response` or `:superseded`.
   defp send_batch(config, claims, options \\ []) do
     body = %{commands: Enum.map(claims, &command/1)}
-    fences = for {entry, _replaced} <- claims, do: entry.fence
+    epochs = for {entry, _replaced} <- claims, do: entry.epoch
 
-    case Client.call(config, "POST", "/batch?", body, [fences: fences] ++ options) do
+    case Client.call(config, "POST", "/batch?", body, [epochs: epochs] ++ options) do
       {:ok, 200, %{"results" => results}} ->
         results
 

@@ -2,17 +2,17 @@ defmodule Quorate.Request do
   @moduledoc false
   # A request to the cluster. An *attempt* sends the request to one server.
   #
-  # This module decides which requests may be sent again, and keeps the `Quorate.Fence` of a write:
+  # This module decides which requests may be sent again, and keeps the `Quorate.Epoch` of a write:
   # a call takes each attempt from `prepare/1`, and hands its result to `settle/2`.
 
-  alias Quorate.{Agreement, Clock, Fence, HTTP, JSON, Response}
+  alias Quorate.{Agreement, Clock, Epoch, HTTP, JSON, Response}
 
   @typedoc """
   - `path`: ends in `?` or `&`.
   - `body`: encoded JSON, or empty.
   - `may_be_resent`: true if another attempt may follow an abandoned one, because the abandoned
     attempt is harmless at any later time. Every other request is sent once.
-  - `fence`, `epoch`: the fence of the write's lease or guard, and the epoch of an attempt.
+  - `epoch`, `sent_epoch`: the epoch of the write's lease or guard, and its value in an attempt.
   - `wanted?`: returns false once a later write has replaced this one. No attempt follows then.
   """
   @type t :: %__MODULE__{
@@ -21,13 +21,13 @@ defmodule Quorate.Request do
           body: binary,
           headers: [String.t()],
           may_be_resent: boolean,
-          fence: Fence.t() | nil,
-          epoch: non_neg_integer | nil,
+          epoch: Epoch.t() | nil,
+          sent_epoch: non_neg_integer | nil,
           wanted?: (() -> boolean) | nil
         }
   @enforce_keys [:method, :path, :body]
   defstruct @enforce_keys ++
-              [headers: [], may_be_resent: false, fence: nil, epoch: nil, wanted?: nil]
+              [headers: [], may_be_resent: false, epoch: nil, sent_epoch: nil, wanted?: nil]
 
   # Servers reject a longer `timeout_ms`.
   @server_timeout_max 30_000
@@ -37,11 +37,11 @@ defmodule Quorate.Request do
 
   @doc """
   Returns a request. `body` is a term to encode, or `nil`. The options are `:headers`, `:wanted?`,
-  and `:fences`, which has the fence of each lease that the request writes under.
+  and `:epochs`, which has the epoch of each lease that the request writes under.
   """
   def new(config, method, path, body, options) do
-    options = Keyword.validate!(options, headers: [], fences: [], wanted?: nil)
-    fences = Enum.reject(options[:fences], &is_nil/1)
+    options = Keyword.validate!(options, headers: [], epochs: [], wanted?: nil)
+    epochs = Enum.reject(options[:epochs], &is_nil/1)
 
     request = %__MODULE__{
       method: method,
@@ -49,12 +49,12 @@ defmodule Quorate.Request do
       body: if(body, do: JSON.encode(body), else: ""),
       headers: options[:headers],
       # The header has room for only one lease.
-      fence: if(match?([_], fences), do: hd(fences)),
+      epoch: if(match?([_], epochs), do: hd(epochs)),
       wanted?: options[:wanted?]
     }
 
     # In `ap`, the holder repairs the effects of a late attempt instead.
-    is_fenced = if config.mode == :ap, do: fences != [], else: enforced?(request)
+    is_fenced = if config.mode == :ap, do: epochs != [], else: enforced?(request)
     %{request | may_be_resent: harmless_when_late?(request, body, is_fenced)}
   end
 
@@ -73,7 +73,7 @@ defmodule Quorate.Request do
       {"POST", "/batch"} -> Enum.all?(body.commands, &harmless_command?(&1, is_fenced))
       {"POST", _path} -> keep_alive?(request)
       # Neither the id of a holder's lease nor a fencing token is ever used again.
-      {"DELETE", "/leases/" <> _} -> request.fence != nil
+      {"DELETE", "/leases/" <> _} -> request.epoch != nil
       {"DELETE", _entry} -> is_map_key(query, "token")
       # Parameters and headers are conditions, which the write's own earlier attempt could falsify.
       {"PUT", _entry} -> is_fenced and query == %{} and request.headers == []
@@ -84,30 +84,30 @@ defmodule Quorate.Request do
   defp harmless_command?(%{register: fields}, is_fenced), do: is_fenced and fields[:token] == nil
   defp harmless_command?(%{unregister: fields}, _is_fenced), do: fields[:token] != nil
 
-  defp enforced?(request), do: request.fence != nil and Fence.enforced?(request.fence)
+  defp enforced?(request), do: request.epoch != nil and Epoch.enforced?(request.epoch)
 
   @doc "Returns `{:ok, attempt}` with the current epoch, or `:superseded`."
   def prepare(request) do
     # Whoever replaces a write raises the epoch afterwards. So in this order, an attempt that is no
     # longer wanted is either not sent, or has the lower epoch.
-    epoch = if enforced?(request), do: Fence.epoch(request.fence)
-    headers = if epoch, do: [Fence.header(request.fence, epoch)], else: []
+    epoch = if enforced?(request), do: Epoch.current(request.epoch)
+    headers = if epoch, do: [Epoch.header(request.epoch, epoch)], else: []
 
     if request.wanted? == nil or request.wanted?.(),
-      do: {:ok, %{request | epoch: epoch, headers: headers ++ request.headers}},
+      do: {:ok, %{request | sent_epoch: epoch, headers: headers ++ request.headers}},
       else: :superseded
   end
 
   @doc """
-  Updates the fence after a failed attempt. Returns `:stale` if the registry has a higher epoch, in
+  Updates the epoch after a failed attempt. Returns `:stale` if the registry has a higher epoch, in
   which case the attempt was not applied, and has to be repeated immediately.
   """
-  def settle(%{epoch: nil}, _response), do: :ok
+  def settle(%{sent_epoch: nil}, _response), do: :ok
 
   def settle(attempt, response) do
     cond do
       epoch = Response.higher_epoch(response) ->
-        Fence.raise_to(attempt.fence, epoch)
+        Epoch.raise_to(attempt.epoch, epoch)
         :stale
 
       Response.not_applied?(response) ->
@@ -119,8 +119,8 @@ defmodule Quorate.Request do
   end
 
   @doc "Fences an attempt that may still be applied."
-  def abandon(%{epoch: nil}), do: :ok
-  def abandon(attempt), do: Fence.raise_to(attempt.fence, attempt.epoch + 1)
+  def abandon(%{sent_epoch: nil}), do: :ok
+  def abandon(attempt), do: Epoch.raise_to(attempt.epoch, attempt.sent_epoch + 1)
 
   @doc """
   Makes one attempt that ends by the deadline. Returns a `t:Quorate.HTTP.result/0`. For `progress`,

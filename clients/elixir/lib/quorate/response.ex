@@ -44,7 +44,7 @@ defmodule Quorate.Response do
   def from_registry?(status, headers),
     do: status in 200..299 or header(headers, "quorate-revision") != nil
 
-  @doc "Returns the incarnation in the headers of a response, or `nil`; see `Quorate.Fence`."
+  @doc "Returns the incarnation in the headers of a response, or `nil`; see `Quorate.Epoch`."
   def incarnation(headers) do
     case Integer.parse(header(headers, "quorate-incarnation") || "") do
       {incarnation, ""} -> incarnation

@@ -21,8 +21,8 @@ defmodule Quorate.Shards do
   - When the shard moves or the pool stops, the reason is `:shutdown`, and the child's `:shutdown`
     value applies as under a supervisor. The shard is released after the child has ended. For a
     child that is still in `init/1`, `:infinity` counts as 5 s.
-  - After `quorate yield`, the same applies with the reason `{:shutdown, {:quorate, :yielded, name}}`,
-    but only until the shard's deadline. Any worker may claim the shard next, including this one.
+  - After `quorate yield`, the reason is `{:shutdown, {:quorate, :yielded, name}}`, and the
+    `:shutdown` value applies until the shard's deadline. Any worker may claim the shard next.
   - When the shard is lost, the reason is `{:quorate, :name_lost, name, winner}`, and the child is
     killed after a tenth of the `:ttl` (5 s at most), even if it was already stopping.
 

@@ -4,7 +4,7 @@ defmodule Quorate.Transaction do
   #
   # `guards!/2` and `commands!/2` run in the caller, so that a malformed argument raises there.
 
-  alias Quorate.{Client, Entry, Fence, Key, Meta, Name, Record, Renewer, Table}
+  alias Quorate.{Client, Entry, Epoch, Key, Meta, Name, Record, Renewer, Table}
 
   @typedoc "The JSON of each guard, with its name as the caller wrote it."
   @type guards :: [{Quorate.key(), map}]
@@ -97,34 +97,34 @@ defmodule Quorate.Transaction do
   # Calls `write` with the options that attach the epoch of the first guard which names a grant of
   # this client. A guard alone fences only other holders, and not this holder's abandoned attempts.
   defp fenced(config, guards, write) do
-    case Enum.find_value(bodies(guards), &fence(config, &1)) do
+    case Enum.find_value(bodies(guards), &epoch_of(config, &1)) do
       nil ->
         write.([])
 
-      fence ->
+      epoch ->
         # The request outlives a caller that is killed, which abandons the write too.
         caller = self()
-        sentinel = spawn(fn -> abandon_on_exit(caller, fence) end)
-        result = write.(fences: [fence], wanted?: fn -> Process.alive?(caller) end)
+        sentinel = spawn(fn -> abandon_on_exit(caller, epoch) end)
+        result = write.(epochs: [epoch], wanted?: fn -> Process.alive?(caller) end)
         Process.exit(sentinel, :kill)
         result
     end
   end
 
-  defp abandon_on_exit(caller, fence) do
+  defp abandon_on_exit(caller, epoch) do
     monitor = Process.monitor(caller)
 
     receive do
-      {:DOWN, ^monitor, _, _, _} -> Fence.raise_to(fence, Fence.epoch(fence) + 1)
+      {:DOWN, ^monitor, _, _, _} -> Epoch.raise_to(epoch, Epoch.current(epoch) + 1)
     end
   end
 
-  defp fence(_config, %{absent: true}), do: nil
+  defp epoch_of(_config, %{absent: true}), do: nil
 
-  defp fence(config, guard) do
+  defp epoch_of(config, guard) do
     with %Entry{} = entry <- Renewer.find(config.name, {:name, guard.name}) do
       is_own_token = {entry.lease, guard[:token]} in Entry.grants(entry)
-      if is_own_token or guard[:revision] == entry.revision, do: entry.fence
+      if is_own_token or guard[:revision] == entry.revision, do: entry.epoch
     end
   catch
     # A client that is restarting holds no name.

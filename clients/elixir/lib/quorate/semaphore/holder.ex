@@ -2,7 +2,7 @@ defmodule Quorate.Semaphore.Holder do
   @moduledoc false
   # The process behind one place in a semaphore's queue (protocol H5), which has a lease of its own.
   #
-  # 1. The holder waits for a local slot, creates the lease, and starts a `Quorate.Semaphore.Waiter`.
+  # 1. The holder waits for a local slot, creates the lease, and starts a `Waiter`.
   # 2. When that has the permit, the holder's entry becomes a guarded one: the semaphore's name with
   #    a limit of 1, and otherwise a member that never rejoins. The caller gets `:acquired`.
   # 3. The caller may have timed out, so the function starts only after the caller has sent `:run`.

@@ -82,7 +82,7 @@ defmodule Quorate.Semaphore.Waiter do
     path = "/semaphores/#{Entry.encode(permit.name)}?#{condition}"
     body = %{owner: Owner.text(entry.pid), limit: permit.limit, lease: entry.lease}
     headers = ["quorate-wait: #{time}"]
-    options = [headers: headers, fences: [entry.fence], timeout: config.timeout + time]
+    options = [headers: headers, epochs: [entry.epoch], timeout: config.timeout + time]
 
     Table.writing(config, [name: permit.name, group: permit.group], fn ->
       Client.call(config, "PUT", path, body, options)

@@ -33,7 +33,8 @@ defmodule Quorate.Shards.Holder do
 
   @doc """
   Claims a shard. The caller gets `{:claimed, holder, token}`, and `{:lost, holder}` after a loss
-  or a yield. The holder exits with `{:failed, reason}` if the child ends while the shard is wanted and held.
+  or a yield. The holder exits with `{:failed, reason}` if the child ends while the shard is
+  wanted and held.
   """
   def start_link(pool, index) do
     worker = self()

@@ -1,4 +1,4 @@
-defmodule Quorate.Fence do
+defmodule Quorate.Epoch do
   @moduledoc false
   # Keeps the abandoned attempts under one lease from undoing later writes.
   #
@@ -17,38 +17,42 @@ defmodule Quorate.Fence do
   #
   # All copies of an entry share the epoch, which is an atomic, and never decreases.
 
-  @typedoc "The fence of a lease that this client keeps alive."
+  @typedoc "The epoch of a lease that this client keeps alive."
   @type t :: %__MODULE__{
           lease: String.t(),
           incarnation: pos_integer | nil,
-          epoch: :atomics.atomics_ref()
+          counter: :atomics.atomics_ref()
         }
-  @enforce_keys [:lease, :incarnation, :epoch]
+  @enforce_keys [:lease, :incarnation, :counter]
   defstruct @enforce_keys
 
-  @doc "Returns the fence of a new lease. `incarnation` is that of the response, or `nil`."
+  @doc "Returns the epoch of a new lease. `incarnation` is that of the response, or `nil`."
   @spec new(String.t(), pos_integer | nil) :: t
   def new(lease, incarnation),
-    do: %__MODULE__{lease: lease, incarnation: incarnation, epoch: :atomics.new(1, signed: false)}
+    do: %__MODULE__{
+      lease: lease,
+      incarnation: incarnation,
+      counter: :atomics.new(1, signed: false)
+    }
 
   @doc "Returns whether the registry enforces the lease's epochs."
   @spec enforced?(t) :: boolean
-  def enforced?(fence), do: fence.incarnation != nil
+  def enforced?(epoch), do: epoch.incarnation != nil
 
-  @spec epoch(t) :: non_neg_integer
-  def epoch(fence), do: :atomics.get(fence.epoch, 1)
+  @spec current(t) :: non_neg_integer
+  def current(epoch), do: :atomics.get(epoch.counter, 1)
 
   @doc "Makes all later attempts carry at least this epoch."
   @spec raise_to(t, non_neg_integer) :: :ok
-  def raise_to(fence, epoch) do
-    old = epoch(fence)
+  def raise_to(epoch, value) do
+    old = current(epoch)
 
-    if old >= epoch or :atomics.compare_exchange(fence.epoch, 1, old, epoch) == :ok,
+    if old >= value or :atomics.compare_exchange(epoch.counter, 1, old, value) == :ok,
       do: :ok,
-      else: raise_to(fence, epoch)
+      else: raise_to(epoch, value)
   end
 
-  @doc "Returns the header line of an attempt with this epoch."
+  @doc "Returns the header line of an attempt with this value of the epoch."
   @spec header(t, non_neg_integer) :: String.t()
-  def header(fence, epoch), do: "quorate-epoch: #{fence.lease} #{fence.incarnation} #{epoch}"
+  def header(epoch, value), do: "quorate-epoch: #{epoch.lease} #{epoch.incarnation} #{value}"
 end
