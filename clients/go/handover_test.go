@@ -3,6 +3,7 @@ package quorate
 import (
 	"context"
 	"errors"
+	"io"
 	"net/http"
 	"os/exec"
 	"strings"
@@ -12,8 +13,10 @@ import (
 
 func askToYield(t *testing.T, name, query string) {
 	t.Helper()
-	url := shared.urls[0] + "/v1/cp/names/" + escapeSegment(name) + "/yield?" + query
-	contains(t, plain("POST", url, ""), "202")
+	url := shared.urls[0] + "/v1/cp/names/" + escapeSegment(name) + "/yield?timeout_ms=30000&" + query
+	response := must(http.Post(url, "", nil))
+	defer response.Body.Close()
+	contains(t, response.Status+string(must(io.ReadAll(response.Body))), "202 Accepted")
 }
 
 // causes returns why each past grant of a name has ended.

@@ -147,7 +147,7 @@ func TestNoCheckpointOfAPoolOfGoAndPythonWorkersGoesBack(t *testing.T) {
 		settle("a pause")
 
 		for _, shard := range must(c.Names(background, "crawl/shards/")).Entries {
-			url := servers.urls[0] + "/v1/cp/" + shard.key().path() + "/yield"
+			url := servers.urls[0] + "/v1/cp/" + shard.key().path() + "/yield?timeout_ms=30000"
 			contains(t, plain("POST", url, ""), "202")
 		}
 		time.Sleep(keepAlivePeriodMax)

@@ -52,12 +52,22 @@ func TestH5PermitsAreLimitedAndGrantedInOrder(t *testing.T) {
 }
 
 func TestAWaiterForAPermitSaysWhyItHasGivenUp(t *testing.T) {
-	c, name := begin(t)
-	must(c.Acquire(background, name, "a", 1))
-	ctx, cancel := context.WithTimeout(background, 3*time.Second)
-	defer cancel()
-	_, err := c.Acquire(ctx, name, "b", 1)
-	failsWith(t, err, context.DeadlineExceeded, ErrNameTaken, ErrUnknownOutcome)
+	direct, name := begin(t)
+	must(direct.Acquire(background, name, "a", 1, TTL(time.Hour)))
+	ctx, giveUp := context.WithCancel(background)
+	defer giveUp()
+	link := newLink(t, shared.urls[0])
+	link.intercept(func(_ http.ResponseWriter, m *message) bool {
+		// Only a repeated request has the fencing token of the place.
+		if m.URL.Query().Has("token") {
+			giveUp()
+			<-m.Context().Done()
+		}
+		return false
+	})
+
+	_, err := connect(t, Config{}, link.url).Acquire(ctx, name, "b", 1)
+	failsWith(t, err, context.Canceled, ErrNameTaken, ErrUnknownOutcome)
 	contains(t, err, "All permits are taken")
 }
 
@@ -103,18 +113,20 @@ func TestAPermitWithALimitOfOneHoldsTheName(t *testing.T) {
 }
 
 func TestPermitsShareAWatchAndNeverRunBesideAPlainLock(t *testing.T) {
-	direct, name := begin(t)
-	link := newLink(t, shared.urls[0])
-	c := connect(t, Config{}, link.url)
-	acquire := func() *Held { return must(c.Acquire(background, name, "a", 3)) }
-	succeeds(t, acquire().Release(background))
+	c, name := begin(t)
+	acquire := func() *Held { return must(c.Acquire(background, name, "a", 3, TTL(time.Hour))) }
 	permits := []*Held{acquire(), acquire()}
+	until(t, "both permits use one watch", func() bool {
+		c.lockWatches.mu.Lock()
+		defer c.lockWatches.mu.Unlock()
+		watch := c.lockWatches.byName[name]
+		return watch != nil && watch.users == 2
+	})
 
-	must(direct.Register(background, name, "lock"))
+	must(c.Register(background, name, "lock"))
 	for _, permit := range permits {
 		contains(t, cause(t, permit.Owned()), "as a plain lock")
 	}
-	equal(t, link.count("/watch"), 1)
 	equal(t, errors.Is(errorOf(c.Acquire(background, name, "a", 3)), ErrNameTaken), true)
 }
 
