@@ -26,8 +26,8 @@ use futures_util::future::try_join_all;
 use quorate_api::{
     Action, BATCH_LEN_MAX, Condition, Consistency, DeleteOutcome, DescriptionBody, Entry,
     FailureReason, Holder, KeepAliveReply, LeaseId, Mode, Name, NameHistory, NodeId, Outcome,
-    ParticipantBody, Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, Token,
-    UnixMillis, WatchRequest,
+    Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, Token, UnixMillis,
+    WatchRequest,
 };
 use quorate_table::{
     ActionOptions, Admission, Author, Command, CommandResult, DescribedParts, Proposal, QueryScope,
@@ -216,16 +216,19 @@ impl Registry for RaftRegistry {
         let mut value = table.describe(name, parts, UnixMillis(self.env.clock.wall_ms()));
 
         // Lease deadlines are not replicated, so only the leader knows how much time is left.
-        let add_time_left = async |holder: &mut ParticipantBody| {
-            let lease = holder.lease.as_ref().and_then(|id| id.parse().ok());
-            if let (Some(lease), Some(details)) = (lease, &mut holder.lease_details) {
-                details.expires_in_ms = self.lease_time_left(&lease, options).await?;
-            }
-            Ok(())
-        };
         if options.consistency != Consistency::Stale {
-            let holders = value.holders.iter_mut().take(TIMED_HOLDERS_MAX);
-            try_join_all(Vec::from_iter(holders.map(|holder| add_time_left(holder)))).await?;
+            let mut asking = Vec::new();
+            for holder in value.holders.iter_mut().take(TIMED_HOLDERS_MAX) {
+                let lease = holder.lease.as_ref().and_then(|id| id.parse().ok());
+                let (Some(lease), Some(details)) = (lease, &mut holder.lease_details) else {
+                    continue;
+                };
+                asking.push(async move {
+                    let left_ms = self.lease_time_left(&lease, options).await;
+                    left_ms.map(|left_ms| details.expires_in_ms = left_ms)
+                });
+            }
+            try_join_all(asking).await?;
         }
         Ok(Reply { value, revision: Revision::Cp(table.revision()), provenance })
     }

@@ -288,7 +288,7 @@ fn c21_a_waiter_beyond_the_limit_of_streams_gets_its_place() {
         move || patient.hold("job", "b", 201)
     });
     let metrics = || http(caller.port, "GET", "/metrics", "").unwrap().body;
-    until("the first one waits", || metrics().contains("quorate_cp_waiters 1\n"));
+    until("the first one waits", || metrics().contains("quorate_cp_waiters 1.0\n"));
 
     assert_eq!(patient.hold("job", "c", 409)["code"], "queued");
     patient.hold("job", "c", 429);

@@ -123,8 +123,11 @@ fn read_batch(
             let action = batch::read_command(request.mode, command)
                 .map_err(|error| RequestError::malformed(format!("commands[{index}]: {error}")))?;
 
-            // The service checks this too, but only after memory for the response is reserved.
-            request.caller().check_action(&action)?;
+            // The service checks this too, but only after memory for the response is reserved. Only
+            // it can tell whether a delete releases the client's own entry.
+            if action.meta().is_some() {
+                request.caller().check_action(&action)?;
+            }
             Ok(action)
         })
         .collect::<Result<Vec<_>, RequestError>>()?;
