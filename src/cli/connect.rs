@@ -17,8 +17,8 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use quorate_api::{Code, FailureReason, Mode};
 use quorate_client::{
-    AccessError, BuildError, Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error,
-    UrlError,
+    AccessError, BuildError, Call, CallOptions, Cause, Causes, Client, ClientBuilder, ClientEvent,
+    Error, UrlError,
 };
 use quorate_input::{Pem, Text, list_item, number};
 use quorate_process::STDERR;
@@ -31,6 +31,8 @@ use super::output::Format;
 
 /// The pause before [`Connect::note_holders_mode`] asks for the default mode again.
 const DEFAULT_MODE_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The time for which a stream survives an expired access token. It is the default TTL of a lease.
+const RENEWAL_GRACE: Duration = Duration::from_secs(10);
 /// The usual advice for a request that has failed because no server reaches a majority.
 const NO_MAJORITY_ADVICE: &str =
     "start its other servers, or choose a server that reaches them with --endpoints";
@@ -237,7 +239,7 @@ impl Connect {
         on_event: impl Fn(ClientEvent) + Send + Sync + 'static,
     ) -> Result<Client, UsageError> {
         let builder = self.servers.builder(self.mode(), Duration::from_millis(self.timeout_ms));
-        builder.on_event(on_event).build().map_err(|error| self.servers.explain(&error))
+        self.servers.build(builder.on_event(on_event))
     }
 
     pub fn format(&self) -> Format {
@@ -254,6 +256,12 @@ impl Servers {
         }
     }
 
+    /// Returns how long a stream keeps trying after its access token was rejected. Only a token in
+    /// a file can still be renewed.
+    pub fn renewal_grace(&self) -> Duration {
+        if self.credential_file.is_some() { RENEWAL_GRACE } else { Duration::ZERO }
+    }
+
     pub fn has_certificate(&self) -> bool {
         self.tls_cert.is_some()
     }
@@ -265,7 +273,12 @@ impl Servers {
     }
 
     pub fn client(&self, mode: Mode, timeout: Duration) -> Result<Client, UsageError> {
-        self.builder(mode, timeout).build().map_err(|error| self.explain(&error))
+        self.build(self.builder(mode, timeout))
+    }
+
+    fn build(&self, builder: ClientBuilder) -> Result<Client, UsageError> {
+        let client = builder.build().map_err(|error| self.explain(&error))?;
+        Ok(client.with_options(CallOptions { explains_overload: true, ..client.options().clone() }))
     }
 
     /// Describes invalid settings in terms of the flags and their files.
@@ -478,6 +491,7 @@ fn explain_with(error: &Error, no_majority_advice: &str) -> Failure {
         Error::NotApplied(causes) => ("not applied", causes),
         // A retry would not help, for example because the servers reject the access token.
         Error::NoResponse(causes) if !error.is_transient() => ("rejected", causes),
+        Error::NoResponse(causes) if causes.first().is_overloaded() => ("rejected", causes),
         Error::NoResponse(causes) => ("no response", causes),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes),
         _ => return Failure { message: error.to_string(), exit },

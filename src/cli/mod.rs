@@ -43,7 +43,7 @@ use self::entries::registry;
 use self::groups::{messages, run};
 use self::leases::{batch, lease, watch};
 use self::local_cluster::{dev, faults};
-use self::names::{conflicts, history, lock};
+use self::names::{conflicts, describe, history, lock, yielding};
 use self::servers::{
     agent, backup, cluster, completions, credential, health, process_limits, provision, serve,
     tenants,
@@ -102,6 +102,10 @@ enum Command {
     Registry(registry::RegistryCommand),
     /// Shows who has held a name in cp, and why that ended
     History(history::HistoryArgs),
+    /// Shows who holds a lock, a semaphore or the shards of a pool in cp, and who waits
+    Describe(describe::DescribeArgs),
+    /// Asks the holder of a name or permit in cp to stop and release it, and waits for that
+    Yield(yielding::YieldArgs),
     /// Lists ap names that had two owners, and which owner lost
     Conflicts(conflicts::ConflictsArgs),
     /// Sends a message to the owner of a name
@@ -152,7 +156,20 @@ enum Command {
 
 /// The groups in which `--help` lists the commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Names", &["register", "whereis", "unregister", "names", "history", "conflicts", "lock"]),
+    (
+        "Names",
+        &[
+            "register",
+            "whereis",
+            "unregister",
+            "names",
+            "history",
+            "describe",
+            "yield",
+            "conflicts",
+            "lock",
+        ],
+    ),
     (
         "Groups and messages",
         &["join", "leave", "members", "groups", "run", "send", "publish", "inbox"],
@@ -313,6 +330,8 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Inbox(args) => messages::inbox(args),
         Command::Batch(args) => batch::run(args),
         Command::History(args) => history::run(args),
+        Command::Describe(args) => describe::run(args),
+        Command::Yield(args) => yielding::run(args),
         Command::Conflicts(args) => conflicts::run(args),
         Command::Cluster(args) => cluster::run(args),
         Command::Usage(args) => tenants::show_usage(args),

@@ -189,8 +189,10 @@ fn print_result_text(result: &QueryResult) {
         }
         QueryResult::Lease(status) => print_lease(status),
         QueryResult::Leases { leases, next } => {
-            let rows = leases.iter().map(lease_row);
-            print_list(&["lease", "ttl_ms", "credential"], rows, next.as_deref());
+            let head = ["lease", "ttl_ms", "credential", "state"];
+            let has_state = leases.iter().any(|lease| lease_state(lease).is_some());
+            let head = if has_state { &head[..] } else { &head[..3] };
+            print_list(head, leases.iter().map(lease_row), next.as_deref());
         }
         QueryResult::Rejected(_) => {}
     }
@@ -206,8 +208,13 @@ fn print_entries(entries: &[Entry], next: Option<&str>) {
 }
 
 fn entry_row(entry: &Entry) -> Vec<String> {
-    let server =
-        if entry.hidden { format!("{} (hidden)", entry.node) } else { entry.node.to_string() };
+    let server = if entry.lingering {
+        format!("{} (lingering)", entry.node)
+    } else if entry.hidden {
+        format!("{} (hidden)", entry.node)
+    } else {
+        entry.node.to_string()
+    };
     vec![
         key_of(entry).to_owned(),
         entry.holder_text().to_owned(),
@@ -229,7 +236,8 @@ fn print_lease(status: &LeaseStatus) {
         Some(credential) => format!(", created by {credential}"),
         None => String::new(),
     };
-    println!("lease {lease}, {ttl_ms} ms, {} ms left{creator}", status.expires_in_ms);
+    let state = lease_state(&status.info).map(|state| format!("; {state}")).unwrap_or_default();
+    println!("lease {lease}, {ttl_ms} ms, {} ms left{creator}{state}", status.expires_in_ms);
 
     if !status.entries.is_empty() {
         let rows = status.entries.iter().map(bound_entry_row);
@@ -253,7 +261,20 @@ fn bound_entry_row(entry: &Entry) -> Vec<String> {
 
 fn lease_row(info: &LeaseInfo) -> Vec<String> {
     let credential = info.credential.as_ref().map(ToString::to_string).unwrap_or_default();
-    vec![info.lease.to_string(), info.ttl_ms.to_string(), credential]
+    vec![
+        info.lease.to_string(),
+        info.ttl_ms.to_string(),
+        credential,
+        lease_state(info).unwrap_or_default(),
+    ]
+}
+
+/// Describes a lease that can no longer be renewed.
+fn lease_state(info: &LeaseInfo) -> Option<String> {
+    match info.lingers_ms {
+        Some(left) => Some(format!("ended, and lingering for {}", duration(left))),
+        None => info.yielded.then(|| "asked to yield".to_owned()),
+    }
 }
 
 /// Prints a page of a list as a table. `next` is the cursor of the next page, if there is one.
@@ -305,7 +326,10 @@ pub(super) fn describe(entry: &Entry) -> String {
 fn subject<'a>(action: &'a Action, rejection: &Rejection) -> &'a str {
     let is_about_lease = matches!(
         rejection,
-        Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseForeign
+        Rejection::LeaseUnknown
+            | Rejection::LeaseExpired
+            | Rejection::LeaseYielded
+            | Rejection::LeaseForeign
     );
     if is_about_lease && let Some(lease) = action.lease_bound_to() {
         return lease.as_str();
@@ -363,6 +387,9 @@ fn describe_problem(problem: &Problem, subject: &str) -> String {
         if problem.guard.is_some() {
             return format!("rejected, {code}: {subject} has no owner");
         }
+        if problem.yielded {
+            return format!("asked to yield: {subject}; stop its work, and then revoke the lease");
+        }
         return format!("{}: {subject}", code.replace('_', " "));
     };
 
@@ -380,6 +407,7 @@ fn describe_problem(problem: &Problem, subject: &str) -> String {
 
     // The lease matters, because the same owner may hold the name under another lease.
     let lease = match &entry.lease {
+        Some(lease) if entry.lingering => format!("lease {lease}, which has ended and lingers"),
         Some(lease) => format!("lease {lease}"),
         None => "no lease".to_owned(),
     };
@@ -396,26 +424,41 @@ pub(super) fn plural(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Formats milliseconds in at most two units, such as `0.3s`, `10s` or `2h 5m`.
+pub(super) fn duration(ms: u64) -> String {
+    let seconds = ms / 1_000;
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    match seconds {
+        0..10 => format!("{}s", (ms / 100) as f64 / 10.0),
+        10..60 => format!("{seconds}s"),
+        60..3_600 => format!("{minutes}m {}s", seconds % 60),
+        3_600..172_800 => format!("{hours}h {}m", minutes % 60),
+        _ => format!("{}d {}h", hours / 24, hours % 24),
+    }
+}
+
 /// Formats a table without borders, with two spaces between columns and a header in upper case.
 pub(super) fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let head = head.iter().map(|word| word.to_uppercase()).collect::<Vec<_>>();
-    let mut widths = vec![0; head.len()];
+    let last = head.len() - 1;
     let rows = Vec::from_iter([head].into_iter().chain(rows));
+
+    // The last column is neither measured nor padded, because a cell there may have 16 KB.
+    let mut widths = vec![0; last];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = cell.width().max(*width);
         }
     }
 
-    // The last column is never padded, because one cell there may have 16 KB of metadata.
     let mut text = String::new();
     for row in &rows {
-        let mut padding = 0;
         for (width, cell) in widths.iter().zip(row) {
-            text.extend(std::iter::repeat_n(' ', padding));
             text.push_str(cell);
-            padding = width + 2 - cell.width();
+            text.extend(std::iter::repeat_n(' ', width + 2 - cell.width()));
         }
+        text.extend(row.get(last).map(String::as_str));
         text.truncate(text.trim_end_matches(' ').len());
         text.push('\n');
     }

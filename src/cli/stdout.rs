@@ -33,7 +33,9 @@ pub(super) fn write_line(line: impl Display) -> Result<(), ErrorKind> {
 /// The result is the same JSON value.
 pub(super) fn escape_controls(text: String) -> String {
     let is_control = |c| matches!(c, '\u{7f}'..='\u{9f}');
-    if !text.contains(is_control) {
+
+    // In UTF-8, each of them begins with one of two bytes, which are much faster to search for.
+    if !text.as_bytes().contains(&0x7f) && !text.as_bytes().contains(&0xc2) {
         return text;
     }
 

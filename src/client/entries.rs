@@ -11,9 +11,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_api::{
-    Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, Guard, HiddenOwner, LeaseId,
-    Member, Meta, Name, NameHistory, Outcome, Owner, Page, Provenance, Query, QueryResult,
-    RecordId, Rejection, Reply, Revision, Token,
+    Action, Code, Condition, DeleteOutcome, DescriptionBody, Entry, Group, GroupCount, Guard,
+    HiddenOwner, LeaseId, Member, Meta, Name, NameHistory, Outcome, Owner, Page, Provenance, Query,
+    QueryResult, RecordId, Rejection, Reply, Revision, Token,
 };
 
 use crate::client::Client;
@@ -64,6 +64,28 @@ impl Client {
     /// `cp`: returns who has held a name under a lease, from when to when, and why that ended.
     pub async fn history(&self, name: impl IntoIdent<Name>) -> Result<NameHistory, Error> {
         self.call(Call::history(self.mode(), &ident(name)?)).await
+    }
+
+    /// `cp`: returns the holders, waiters and history of a lock, a semaphore or a pool of shards.
+    pub async fn describe(&self, name: impl IntoIdent<Name>) -> Result<DescriptionBody, Error> {
+        self.call(Call::describe(self.mode(), &ident(name)?)).await
+    }
+
+    /// `cp`: asks the holder of a name or of a permit to stop and release, and returns its entry
+    /// without waiting for that. The holder keeps the entry for at most one TTL. Returns `None` if
+    /// there is no holder, or none with this fencing token.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`Code::CannotYield`] if the holder has no live lease, if a semaphore has several
+    /// holders and there is no `token`, or if the lease has other names and `force` is false.
+    pub async fn ask_to_yield(
+        &self,
+        name: impl IntoIdent<Name>,
+        token: impl Into<Option<Token>>,
+        force: bool,
+    ) -> Result<Option<Entry>, Error> {
+        self.call(Call::ask_to_yield(self.mode(), &ident(name)?, token.into(), force)).await
     }
 
     /// Deletes a registration. With a fencing token, only that grant is deleted, never a later one.

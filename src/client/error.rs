@@ -192,12 +192,31 @@ pub enum Cause {
     /// The response does not conform to the API. It may come from another program.
     #[error("cannot read the response: {0}")]
     InvalidResponse(String),
+    /// A long list has failed after it began, for this reason.
+    #[error(
+        "the list is incomplete ({0}): try again, or ask for less, by a longer prefix or in pages"
+    )]
+    CutOff(#[source] Box<Cause>),
+    /// The server is overloaded, and has given this advice. Only a client with
+    /// [`explains_overload`](crate::CallOptions::explains_overload) gets this cause.
+    #[error("429 overloaded: {0}")]
+    Overloaded(String),
     /// The servers lack a feature that the request needs.
     #[error("too old for this request: upgrade the servers, and run `quorate cluster upgrade`")]
     Outdated,
 }
 
 impl Cause {
+    /// Returns whether the server has responded with status 429.
+    pub fn is_overloaded(&self) -> bool {
+        matches!(
+            self,
+            Cause::Server(FailureReason::Overloaded)
+                | Cause::Overloaded(_)
+                | Cause::Rejected { code: Code::Overloaded, .. }
+        )
+    }
+
     /// Returns whether the server belongs to a different cluster than the client expects. Such a
     /// rejection says nothing about how the expected cluster would respond.
     pub(crate) fn is_wrong_cluster(&self) -> bool {
@@ -222,12 +241,12 @@ impl Cause {
             // is down.
             Cause::Rejected { .. } if self.is_wrong_cluster() => 0,
             Cause::Unreachable(_) => 1,
-            Cause::Lost(_) | Cause::TimedOut => 2,
+            Cause::Lost(_) | Cause::TimedOut | Cause::CutOff(_) => 2,
             Cause::InvalidResponse(_) => 3,
             // One misconfigured server must not make a caller give up while the others are electing
             // a leader.
             Cause::Rejected { .. } if self.is_local_rejection() => 4,
-            Cause::Server(_) => 5,
+            Cause::Server(_) | Cause::Overloaded(_) => 5,
             Cause::Rejected { .. } | Cause::Outdated => 6,
         }
     }

@@ -59,6 +59,11 @@ pub enum LeaseLoss {
     /// during a partition.
     #[error("the server does not know the lease")]
     Unknown,
+    /// `cp`: an operator has asked the holder to yield. The lease is never renewed again, but its
+    /// entries and guards hold for the [remaining](crate::Lease::remaining) time. Stop, save a last
+    /// checkpoint, and release.
+    #[error("the holder was asked to yield")]
+    Yielded,
 }
 
 /// The reason why a client has left a server.

@@ -70,11 +70,12 @@ mod admin;
 // in `quorate-api`.
 pub use quorate_api::{
     Action, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, DeleteOutcome,
-    EndCause, EndKind, EndReason, Entry, FailureReason, Filter, Group as GroupName, GroupCount,
-    Guard, HiddenOwner, Holder, IdentError, InboxMessage, KeepAliveReply, LeaseId, LeaseInfo,
-    LeaseStatus, Member, Meta, Mode, Name, NameHistory, Outcome, Owner, Page, PastGrant,
-    PastReason, Position, Provenance, Query, QueryResult, Recipient, RecordId, Rejection, Reply,
-    Revision, Token, UnixMillis,
+    DescribedLeaseBody, DescriptionBody, EndCause, EndKind, EndReason, Entry, FailureReason,
+    Filter, Group as GroupName, GroupCount, Guard, HiddenOwner, Holder, IdentError, InboxMessage,
+    KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member, Meta, Mode, Name, NameHistory,
+    Outcome, Owner, Page, ParticipantBody, PastGrant, PastGrantBody, PastReason, Position,
+    Provenance, Query, QueryResult, Recipient, RecordId, Rejection, Reply, Revision, Token,
+    UnixMillis,
 };
 
 pub use crate::admin::backup::Download;
@@ -87,6 +88,8 @@ pub use crate::entries::{
 };
 pub use crate::error::{AccessError, CallError, Cause, Causes, CommandError, Error, IoError};
 pub use crate::event::{ClientEvent, LeaseLoss, MoveReason};
+#[doc(hidden)]
+pub use crate::leases::borrowed::BorrowedEpoch;
 pub use crate::leases::lease::Lease;
 pub use crate::leases::requests::CreatedLease;
 pub use crate::leases::status::NameLoss;

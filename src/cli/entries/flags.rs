@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{
-    Condition, ConditionFields, Consistency, Guard, GuardBody, LeaseId, Mode, Name, PAGE_LIMIT_MAX,
-    Page, Query, QueryResult, Reply,
+    Condition, ConditionFields, Consistency, Guard, GuardBody, LeaseId, Meta, Mode, Name,
+    PAGE_LIMIT_MAX, Page, Query, QueryResult, Reply,
 };
 use quorate_client::{CallOptions, Client, Error};
 use quorate_input::number;
@@ -121,6 +121,38 @@ impl AcksArg {
         }
         Ok(CallOptions { acks: self.acks, ..client.options().clone() })
     }
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct LargeMetaArg {
+    /// cp only: allow a name up to 700 KiB of metadata instead of 16 KiB. Lists and watches omit it
+    #[arg(long)]
+    large_meta: bool,
+}
+
+impl LargeMetaArg {
+    /// Returns the options for a write of this metadata.
+    pub fn allow<'a>(
+        self,
+        mode: Mode,
+        mut metas: impl Iterator<Item = &'a Meta>,
+        options: CallOptions,
+    ) -> Result<CallOptions, UsageError> {
+        match mode {
+            _ if !metas.any(Meta::is_large) => Ok(options),
+            Mode::Cp if self.large_meta => Ok(CallOptions { large_meta: Some(true), ..options }),
+            Mode::Cp => Err("metadata has at most 16 KiB. For up to 700 KiB, which lists and \
+                             watches omit, add --large-meta"
+                .into()),
+            Mode::Ap => Err("in ap, metadata has at most 16 KiB: shorten it, or use cp".into()),
+        }
+    }
+}
+
+/// Parses the metadata of a command that has no `--large-meta`.
+pub(crate) fn small_meta(text: &str) -> Result<Meta, String> {
+    let meta = text.parse::<Meta>().map_err(|error| error.to_string())?;
+    if meta.is_large() { Err("metadata has at most 16 KiB".to_owned()) } else { Ok(meta) }
 }
 
 #[derive(Args, Clone, Debug)]

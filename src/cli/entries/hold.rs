@@ -16,7 +16,7 @@ use quorate_api::{
     DeleteOutcome, Entry, Group, Holder, Member, Meta, Mode, Name, Owner, TTL_MS_MAX, TTL_MS_MIN,
     lease, write,
 };
-use quorate_client::{Client, ClientEvent, Election, Error, HeldEntry, MoveReason};
+use quorate_client::{Client, ClientEvent, Election, Error, HeldEntry, LeaseLoss, MoveReason};
 use quorate_process::{STDERR, STDOUT};
 
 use crate::cli::Exit;
@@ -47,7 +47,8 @@ pub(crate) async fn hold_name(
 
     match wait_for_end(held.lost()).await {
         HoldEnd::Signalled => report_release(held.resign().await),
-        HoldEnd::Lost => Exit::No,
+        HoldEnd::Lost(loss) if loss.is_yield() => let_expire(held),
+        HoldEnd::Lost(_) => Exit::No,
     }
 }
 
@@ -88,7 +89,8 @@ pub(crate) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
 
     match wait_for_end(lease.lost()).await {
         HoldEnd::Signalled => report_release(lease.close().await),
-        HoldEnd::Lost => {
+        HoldEnd::Lost(LeaseLoss::Yielded) => let_expire(lease),
+        HoldEnd::Lost(_) => {
             // A server may still have the lease, and would show its entries for up to one TTL.
             if client.mode() == Mode::Ap {
                 let _ = lease.close().await;
@@ -98,18 +100,26 @@ pub(crate) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
     }
 }
 
+/// Exits without revoking a lease that was asked to yield. This process does not supervise the work
+/// under that lease, which may rely on the rest of the TTL.
+fn let_expire<T>(holding: T) -> Exit {
+    std::mem::forget(holding);
+    STDERR.last_line("quorate: the lease expires by itself; revoke it once its work has stopped");
+    Exit::No
+}
+
 /// The reason why a command stops holding its name or lease.
-enum HoldEnd {
+enum HoldEnd<L> {
     Signalled,
-    Lost,
+    Lost(L),
 }
 
 /// Waits for SIGINT or SIGTERM, or until `lost` completes. Prints the reason for a loss.
-async fn wait_for_end(lost: impl Future<Output: Display>) -> HoldEnd {
+async fn wait_for_end<L: Display>(lost: impl Future<Output = L>) -> HoldEnd<L> {
     tokio::select! {
         reason = lost => {
             STDERR.last_line(&format!("quorate: {reason}"));
-            HoldEnd::Lost
+            HoldEnd::Lost(reason)
         }
         () = stop_signal() => HoldEnd::Signalled,
     }

@@ -9,22 +9,23 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_api::{
-    Action, Consistency, DeletePrefixBody, Group, Guard, Member, Meta, Mode, Name, NodeId, Outcome,
-    Owner, PrefixTarget, Query, Reply, Token,
+    Action, Consistency, DeleteOutcome, DeletePrefixBody, Entry, Group, Guard, Member, Meta, Mode,
+    Name, NodeId, Outcome, Owner, PrefixTarget, Query, Reply, Token,
 };
 use quorate_client::{CallOptions, Cause, Client, Code, Error};
+use quorate_process::shell_word;
 
 use super::delete_prefix::{self, PrefixArgs};
 use super::flags::{
-    AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, NoMetaArg, PageArgs,
-    PrefixPageArgs, UntilArgs, run_query,
+    AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, LargeMetaArg, NoMetaArg,
+    PageArgs, PrefixPageArgs, UntilArgs, run_query, small_meta,
 };
 use super::guarded;
 use super::hold::{hold_membership, hold_name, reporting_client};
 use super::keep_meta;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::output::{Format, print_outcome, print_query_result};
+use crate::cli::output::{Format, key_of, print_outcome, print_query_result};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum RegistryCommand {
@@ -39,6 +40,8 @@ pub(crate) enum RegistryCommand {
         /// --ttl, {}]
         #[arg(long, value_name = "JSON")]
         meta: Option<Meta>,
+        #[command(flatten)]
+        large: LargeMetaArg,
         #[command(flatten)]
         until: UntilArgs,
         #[command(flatten)]
@@ -104,7 +107,7 @@ pub(crate) enum RegistryCommand {
         member: Member,
         /// A JSON object to store with the membership [default: its current metadata; with --ttl,
         /// {}]
-        #[arg(long, value_name = "JSON")]
+        #[arg(long, value_name = "JSON", value_parser = small_meta)]
         meta: Option<Meta>,
         #[command(flatten)]
         until: UntilArgs,
@@ -269,7 +272,7 @@ fn prepare_holder(
 fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, UsageError> {
     let mut operation = parse_operation(client.mode(), command.clone())?;
 
-    let options = match command {
+    let mut options = match command {
         RegistryCommand::Register { acks, guards, .. }
         | RegistryCommand::Unregister { acks, guards, .. }
         | RegistryCommand::Join { acks, guards, .. }
@@ -292,6 +295,9 @@ fn parse(client: &Client, command: &RegistryCommand) -> Result<ParsedCommand, Us
 
         RegistryCommand::Groups { consistency, .. } => consistency.read_options(client)?,
     };
+    if let RegistryCommand::Register { meta, large, .. } = command {
+        options = large.allow(client.mode(), meta.iter(), options)?;
+    }
 
     Ok(ParsedCommand { operation, options })
 }
@@ -370,10 +376,21 @@ fn parse_token(mode: Mode, text: Option<String>) -> Result<Option<Token>, UsageE
 async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exit {
     let client = &client.with_options(command.options);
     match command.operation {
-        Operation::Write(action) => match client.execute(&action).await {
-            Ok(reply) => print_outcome(&action, &reply, format),
-            Err(error) => connect::report(&error),
-        },
+        Operation::Write(action) => {
+            let deposed = leased_holder(client, &action).await;
+            match client.execute(&action).await {
+                Ok(reply) => {
+                    let exit = print_outcome(&action, &reply, format);
+                    if let (Some(deposed), Outcome::Ended(DeleteOutcome::Now)) =
+                        (deposed, reply.value)
+                    {
+                        suggest_yield(&deposed);
+                    }
+                    exit
+                }
+                Err(error) => connect::report(&error),
+            }
+        }
         Operation::WriteKeepingMeta(action) => match keep_meta::execute(client, &action).await {
             Ok(reply) => print_outcome(&action, &reply, format),
             Err(error) => connect::report(&error),
@@ -406,6 +423,29 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
             hold_membership(client, group, member, meta, ttl, format).await
         }
     }
+}
+
+/// Returns the entry that an action is about to unregister in `cp`, if it has a live lease. This is
+/// only for a note, so it needs no quorum, and a failure counts as none.
+async fn leased_holder(client: &Client, action: &Action) -> Option<Entry> {
+    let (Mode::Cp, Action::Unregister { name, .. }) = (client.mode(), action) else { return None };
+    let options = CallOptions {
+        timeout: client.options().timeout / 4,
+        consistency: Some(Consistency::Stale),
+        large_meta: Some(false),
+        ..client.options().clone()
+    };
+    let entry = client.with_options(options).without_retries().whereis(name).await.ok()??;
+    if entry.lease.is_some() && !entry.lingering { Some(entry) } else { None }
+}
+
+fn suggest_yield(deposed: &Entry) {
+    eprintln!(
+        "note: {} held the name under a lease, and may work alongside the next holder until it \
+         notices; `quorate yield {}` lets a holder stop first",
+        deposed.holder_text(),
+        shell_word(key_of(deposed))
+    );
 }
 
 async fn write_guarded(

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::run_check::{ProgramCheck, RunCheckArgs, parse_time};
 use crate::cli::connect::{self, Connect, EndpointOrder};
+use crate::cli::entries::flags::small_meta;
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
 use crate::cli::program::{
     self, ChildProgram, IdleGuard, ProgramEnd, ReceivedSignal, SideShell, SignalRelay,
@@ -47,7 +48,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "HOST:PORT")]
     member: Member,
     /// A JSON object to store with the membership
-    #[arg(long, value_name = "JSON", default_value = "{}")]
+    #[arg(long, value_name = "JSON", default_value = "{}", value_parser = small_meta)]
     meta: Meta,
     /// How long the membership lasts if quorate itself is killed or cut off
     #[arg(long, value_parser = parse_ttl, default_value = "10s")]

@@ -18,7 +18,7 @@ use serde_json::value::RawValue;
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, Intent, UsageError};
-use crate::cli::entries::flags::{AcksArg, GuardArgs};
+use crate::cli::entries::flags::{AcksArg, GuardArgs, LargeMetaArg};
 use crate::cli::entries::guarded;
 use crate::cli::output::{
     Format, print_json, print_outcome_text, print_provenance, print_rejection,
@@ -33,6 +33,8 @@ pub(crate) struct BatchArgs {
     /// The file with the commands; - is standard input
     #[arg(default_value = "-")]
     file: PathBuf,
+    #[command(flatten)]
+    large: LargeMetaArg,
     #[command(flatten)]
     guards: GuardArgs,
     #[command(flatten)]
@@ -57,7 +59,9 @@ pub(crate) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
             guards.get_or_insert_default().extend(GuardBody::parse_all(client.mode(), bodies)?);
         }
         let actions = parse_commands(client.mode(), &batch.commands)?;
-        Ok((args.acks.write_options(client)?, actions, guards))
+        let metas = actions.iter().filter_map(Action::meta);
+        let options = args.large.allow(client.mode(), metas, args.acks.write_options(client)?)?;
+        Ok((options, actions, guards))
     };
     args.connect.run(Intent::Write, parse, async |client, (options, actions, guards)| {
         let client = client.with_options(options);

@@ -51,7 +51,7 @@ pub(crate) enum LeaseCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Lists live leases
+    /// Lists the leases that are alive or linger
     List {
         #[command(flatten)]
         page: PageArgs,
@@ -125,7 +125,7 @@ fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
 fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     connect.call(
         Intent::Read,
-        async |client| run_query(client, query.clone()).await,
+        async |client| run_query(&client.with_hidden(), query.clone()).await,
         |reply, format| print_query_result(query, reply, format),
     )
 }

@@ -76,6 +76,7 @@ fn open_watch(args: &WatchArgs, client: &Client) -> Result<Watch, UsageError> {
         groups: args.groups.clone(),
         group_prefixes: args.group_prefixes.clone(),
     });
+    let watch = watch.with_grace(args.connect.servers.renewal_grace());
 
     Ok(match after {
         Some(after) => watch.after(after),
@@ -271,7 +272,8 @@ fn change_line(revision: &Revision, change: &Change) -> String {
 fn entry_line(revision: &Revision, verb: &str, entry: &Entry) -> String {
     let key = key_of(entry);
     let holder = entry.holder_text();
-    format!("{revision}  {verb}  {key}  {holder}  token {}", entry.token)
+    let state = if entry.lingering && verb != "ended" { " (lingering)" } else { "" };
+    format!("{revision}  {verb}  {key}  {holder}  token {}{state}", entry.token)
 }
 
 fn describe_end(reason: &EndReason) -> &'static str {

@@ -36,28 +36,37 @@ fn print(history: &NameHistory, format: Format) -> Exit {
         let grant = [owner.to_string(), token.to_string()];
         rows.push([&grant[..], &times, &[describe_cause(*reason, cause)]].concat());
     }
-    if let Some(entry) = &history.current {
+    let lingering =
+        (&history.lingering, "lingering: its lease has ended, but the name is not free");
+    for (entry, state) in [(&history.current, "still held"), lingering] {
+        let Some(entry) = entry else { continue };
         let grant = [entry.holder_text().to_owned(), entry.token.to_string()];
         let times = [write::time(entry.since).to_string(), "now".to_owned()];
-        rows.push([&grant[..], &times, &["still held".to_owned()]].concat());
+        rows.push([&grant[..], &times, &[state.to_owned()]].concat());
     }
     print_list(&["owner", "token", "from", "to", "end"], rows.into_iter(), None);
     Exit::Yes
 }
 
-/// Describes the end of a grant, for example as `intervention by admin: its lease was revoked`.
+/// Describes the end of a grant, for example as `intervention by admin: it was deleted`.
 pub(crate) fn describe_cause(reason: PastReason, cause: &EndCause) -> String {
     let by = cause.credential.as_ref().map(|name| format!(" by {name}")).unwrap_or_default();
-    let how = match reason {
-        PastReason::Unregistered => "it was deleted",
-        PastReason::LeaseRevoked => "its lease was revoked",
-        PastReason::LeaseExpired => "its lease was not renewed",
-        PastReason::Replaced => "it was taken over",
+    let how = match (cause.kind, reason) {
+        (EndKind::Release, PastReason::Replaced) => return format!("release{by}: handed over"),
+        (EndKind::Release, _) => return format!("release{by}"),
+        (EndKind::Expiry, PastReason::LeaseExpired) => "its lease was not renewed",
+        (EndKind::Expiry, _) => "its holder stopped when it could not renew its lease",
+
+        // The record does not say whether the holder or another client has revoked the lease.
+        (EndKind::Intervention, PastReason::LeaseRevoked) => "it yielded, or its lease was revoked",
+        (EndKind::Intervention, PastReason::LeaseExpired) => {
+            "it had to yield, and its lease expired"
+        }
+        (EndKind::Intervention, PastReason::Unregistered) => "it was deleted",
+        (EndKind::Intervention, PastReason::Replaced) => "it was taken over",
     };
     match cause.kind {
-        EndKind::Release if reason == PastReason::Replaced => format!("release{by}: handed over"),
-        EndKind::Release => format!("release{by}"),
         EndKind::Expiry => format!("expiry: {how}"),
-        EndKind::Intervention => format!("intervention{by}: {how}"),
+        EndKind::Release | EndKind::Intervention => format!("intervention{by}: {how}"),
     }
 }

@@ -8,7 +8,8 @@
 //! is paused or killed. A separate process, the *guard* (see [`program`]), therefore stops the
 //! command at a deadline, and this file only keeps extending that deadline. For example, with a TTL
 //! of 10 s and failing keep-alives, the command gets SIGTERM when 2 s of the lease are left, and
-//! SIGKILL when the lease can no longer be relied on.
+//! SIGKILL when the lease can no longer be relied on. After a yield, it gets SIGTERM immediately,
+//! and may use the rest of the lease to save a last checkpoint.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -27,8 +28,10 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::lock_wait::{LockRequest, WaitLimit, acquire};
 use crate::cli::Exit;
 use crate::cli::connect::{Connect, EndpointOrder, Failure};
+use crate::cli::entries::flags::small_meta;
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
 use crate::cli::groups::run_check::parse_time;
+use crate::cli::output::duration;
 use crate::cli::program::{
     self, ChildProgram, Deadline, IdleGuard, LockTerms, ProgramEnd, SignalRelay,
 };
@@ -37,15 +40,17 @@ use crate::cli::program::{
 const STOP_TIME_DIVISOR: u32 = 5;
 /// The number of times per TTL that the deadline is sent to the guard.
 const EXTENSIONS_PER_TTL: u32 = 50;
+/// The loss of a permit whose keep-alives have failed.
+const UNRENEWED: PermitLoss = PermitLoss::Entry(HeldEntryLoss::Lease(LeaseLoss::Unrenewed));
 
 #[derive(Args, Debug)]
 #[command(
     after_help = "Exit codes: those of the command (128 + N if signal N killed it). If quorate \
         itself fails, standard error has a line that begins with \"quorate: \": 1 the name is \
-        taken (with --no-wait or --wait-timeout), 2 the name was lost and the command stopped, 3 \
-        the name could not be registered or the guard process failed, 64 usage, or the name is \
-        used both with and without --limit, 126 the command cannot be run, 127 there is no such \
-        command."
+        taken (with --no-wait or --wait-timeout), 2 the name was lost or had to be yielded, and \
+        the command was stopped, 3 the name could not be registered or the guard process failed, \
+        64 usage, or the name is used both with and without --limit, 126 the command cannot be \
+        run, 127 there is no such command."
 )]
 pub(crate) struct LockArgs {
     /// The name of the lock
@@ -62,14 +67,15 @@ pub(crate) struct LockArgs {
     /// Give up after waiting this long, such as 30s [default: wait forever]
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "no_wait")]
     wait_timeout: Option<Duration>,
-    /// How long the command may take to exit after this program has got SIGTERM. It is then killed
+    /// How long the command may take to exit after this program has got SIGTERM, or was asked to
+    /// yield. It is then killed
     #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "30s")]
     grace: Duration,
     /// Do not wait if the name is taken
     #[arg(long)]
     no_wait: bool,
     /// A JSON object to store with the name
-    #[arg(long, value_name = "JSON", default_value = "{}")]
+    #[arg(long, value_name = "JSON", default_value = "{}", value_parser = small_meta)]
     meta: Meta,
     #[command(flatten)]
     connect: Connect,
@@ -162,7 +168,10 @@ async fn hold_and_run(
     let CommandRun { end, loss } = run_command(guard, &permit, args, signals).await?;
     if end.status().is_none() {
         // The guard's deadline can pass before this process notices that the lease is lost.
-        let reason = loss.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
+        let reason = loss.unwrap_or(UNRENEWED);
+        if reason == UNRENEWED {
+            permit.blame_expiry();
+        }
         STDERR.last_line(&format!("quorate: {reason}; the command was stopped"));
     }
 
@@ -195,15 +204,14 @@ async fn needs_release(permit: &Permit, client: &Client) -> bool {
         return true;
     }
 
-    let unrenewed = PermitLoss::Entry(HeldEntryLoss::Lease(LeaseLoss::Unrenewed));
-    permit.lost().await != unrenewed || client.mode() == Mode::Ap
+    permit.lost().await != UNRENEWED || client.mode() == Mode::Ap
 }
 
 /// The result of [`run_command`].
 struct CommandRun {
     end: ProgramEnd,
     /// The reason why the permit was lost, if this process noticed a loss while the command ran.
-    loss: Option<String>,
+    loss: Option<PermitLoss>,
 }
 
 /// Runs the command until it and its descendants have exited.
@@ -262,11 +270,27 @@ async fn run_command(
             }
 
             reason = &mut lost, if loss.is_none() => {
-                program.stop();
-                loss = Some(reason.to_string());
+                if reason.is_yield() {
+                    stop_in_order(&mut program, permit, args);
+                } else {
+                    program.stop();
+                }
+                loss = Some(reason);
             }
         }
     }
+}
+
+/// Sends SIGTERM now, but lets the command save its work while the name is certainly held.
+fn stop_in_order(program: &mut ChildProgram, permit: &Permit, args: &LockArgs) {
+    let now = BootInstant::now();
+    let left = permit.remaining().min(args.grace);
+    program.extend(Deadline { terminate_at: now, kill_at: now.plus(left) });
+    STDERR.line(&format!(
+        "quorate: asked to yield {}; the command has {} to exit",
+        args.name,
+        duration(left.as_millis() as u64)
+    ));
 }
 
 /// Returns the deadline that applies to the command if no further keep-alive succeeds.

@@ -2,7 +2,7 @@
 //!
 //! A *plain lock* is a registered name, whose waiters the servers queue in `cp`. With
 //! `--limit`, the name is a *semaphore*, whose waiters queue in the group `NAME/waiters`. The
-//! client library implements both. This file decides when to give up, and cleans up afterwards.
+//! client library asks for both. This file decides when to give up, and cleans up afterwards.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -60,7 +60,7 @@ pub(super) async fn acquire(
         if request.wait == WaitLimit::TryOnce {
             give_up.notify_one();
         } else if is_news(last_reason.as_ref(), &reason) {
-            STDERR.line(&format!("waiting for {name}, {}", describe_wait(&reason)));
+            STDERR.line(&format!("waiting for {name}, {}", describe_wait(request, &reason)));
         }
         last_reason = Some(reason);
     };
@@ -96,7 +96,7 @@ pub(super) async fn acquire(
 
     match result? {
         Some(permit) => Ok(permit),
-        None => Err(explain_giving_up(name, last_reason)),
+        None => Err(explain_giving_up(request, last_reason)),
     }
 }
 
@@ -205,13 +205,14 @@ fn is_news(last: Option<&WaitReason>, reason: &WaitReason) -> bool {
 }
 
 /// Returns a phrase that continues "waiting for NAME, ".
-fn describe_wait(reason: &WaitReason) -> String {
+fn describe_wait(request: &LockRequest, reason: &WaitReason) -> String {
     match reason {
+        WaitReason::Queued { ahead: 0 } => "held by a lock that is not in its queue".to_owned(),
+        WaitReason::Queued { ahead } if Some(*ahead) < request.limit => {
+            format!("with {ahead} ahead in the queue, one of which has a smaller limit")
+        }
         WaitReason::Queued { ahead } => {
             format!("with {ahead} ahead in the queue, including the holders")
-        }
-        WaitReason::SmallerLimit { limit } => {
-            format!("because a holder or waiter ahead in the queue has the smaller limit {limit}")
         }
         WaitReason::Failed(error) => match current_holder(error) {
             Some(current) => format!("held by {}", current.holder_text()),
@@ -225,15 +226,16 @@ fn describe_wait(reason: &WaitReason) -> String {
 
 /// Explains a wait that has ended without the lock. The exit code distinguishes a lock that is
 /// taken from a registry that is unavailable.
-fn explain_giving_up(name: &Name, last_reason: Option<WaitReason>) -> Failure {
+fn explain_giving_up(request: &LockRequest, last_reason: Option<WaitReason>) -> Failure {
     // Without any reason, no server has responded yet.
     let reason = last_reason.unwrap_or(WaitReason::WatchDelayed);
     let exit = match &reason {
-        WaitReason::Queued { .. } | WaitReason::SmallerLimit { .. } => Exit::No,
+        WaitReason::Queued { .. } => Exit::No,
         WaitReason::Failed(error) if current_holder(error).is_some() => Exit::No,
         _ => Exit::NotDone,
     };
-    Failure { message: format!("gave up waiting for {name}, {}", describe_wait(&reason)), exit }
+    let reason = describe_wait(request, &reason);
+    Failure { message: format!("gave up waiting for {}, {reason}", request.name), exit }
 }
 
 fn explain_registration(name: &Name, error: &Error) -> Failure {

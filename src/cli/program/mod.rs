@@ -204,7 +204,7 @@ impl ChildProgram {
         self.order(&Order::Signal { number: signal.number, reached_group: signal.reached_group });
     }
 
-    /// Extends the deadline. This has no effect once the guard has sent SIGTERM.
+    /// Replaces the deadline. This has no effect once the guard has sent SIGTERM.
     pub fn extend(&mut self, deadline: Deadline) {
         self.order(&Order::Extend(deadline));
     }

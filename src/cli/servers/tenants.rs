@@ -15,7 +15,7 @@ use quorate_input::number;
 use super::status::format_size;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError, report};
-use crate::cli::output::{plural, print_json, table};
+use crate::cli::output::{duration, plural, print_json, table};
 
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
@@ -186,6 +186,8 @@ fn share_of_limit(bytes: u64, registry: &RegistryUsage) -> String {
 struct RevokeOutcome {
     /// The number of leases that are known to be revoked, even if a later request failed.
     revoked: u64,
+    /// The number of leases that have ended, but linger because they have names.
+    lingering: u64,
     /// The exit code of the request that failed, if one did.
     failure: Option<Exit>,
 }
@@ -213,6 +215,8 @@ async fn revoke_in_registry(
     credential: &CredentialName,
 ) -> RevokeOutcome {
     let mut revoked = 0;
+    let mut lingering = 0;
+    let mut lingers_ms = 0;
     let mut cursor: Option<String> = None;
     loop {
         let request = Call::revoke_leases_of(mode, credential, cursor.as_deref());
@@ -220,15 +224,22 @@ async fn revoke_in_registry(
             Ok(page) => page,
             Err(error) => {
                 println!("{mode}: failed after {} of {credential}", plural(revoked, "lease"));
-                return RevokeOutcome { revoked, failure: Some(report(&error)) };
+                return RevokeOutcome { revoked, lingering, failure: Some(report(&error)) };
             }
         };
 
         let revoked_before = revoked;
         revoked += page.revoked;
+        lingering += page.lingering;
+        lingers_ms = page.lingers_ms.max(lingers_ms);
         if page.next.is_none() {
             println!("{mode}: revoked {} of {credential}", plural(revoked, "lease"));
-            return RevokeOutcome { revoked, failure: None };
+            if lingering > 0 {
+                let leases = plural(lingering, "lease");
+                let time = duration(lingers_ms);
+                println!("{mode}: the names of {leases} still linger, for up to {time}");
+            }
+            return RevokeOutcome { revoked, lingering, failure: None };
         }
 
         if revoked / PROGRESS_EVERY > revoked_before / PROGRESS_EVERY {
@@ -250,7 +261,7 @@ fn conclude_revocation(outcomes: &[RevokeOutcome], credential: &CredentialName) 
         eprintln!("quorate: only some of the leases were revoked; run this command again");
         return Exit::Unknown;
     }
-    if has_revoked {
+    if has_revoked || outcomes.iter().any(|outcome| outcome.lingering > 0) {
         return Exit::Yes;
     }
 
@@ -262,9 +273,6 @@ fn conclude_revocation(outcomes: &[RevokeOutcome], credential: &CredentialName) 
         );
         return Exit::Usage;
     }
-    eprintln!(
-        "quorate: {credential} has no live leases; `quorate usage` lists those that have, and also \
-         counts leases that linger"
-    );
+    eprintln!("quorate: {credential} has no leases; `quorate usage` lists the credentials that do");
     Exit::Yes
 }

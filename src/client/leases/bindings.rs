@@ -312,6 +312,15 @@ impl Bindings {
         }
     }
 
+    /// Gives up the names of a lease that was asked to yield. They expire with that lease, because
+    /// handing them over to its replacement would undo the yield.
+    pub fn lose_names(&mut self) {
+        let names = self.entries.keys().filter(|holder| matches!(holder, Holder::Owner(..)));
+        for name in Vec::from_iter(names.cloned()) {
+            self.lose(&name, NameLoss::Yielded { was: name.clone() });
+        }
+    }
+
     pub fn is_previous_lease(&self, lease: &LeaseId) -> bool {
         self.previous_leases.contains(lease)
     }

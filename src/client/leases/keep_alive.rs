@@ -46,7 +46,12 @@ impl LeaseRenewer {
                 return;
             }
 
-            self.change_bindings(|bindings| bindings.lose_lease(self.id()));
+            self.change_bindings(|bindings| {
+                if loss == LeaseLoss::Yielded {
+                    bindings.lose_names();
+                }
+                bindings.lose_lease(self.id());
+            });
             self.report(ClientEvent::LeaseLost(loss));
             self.replace().await;
         }

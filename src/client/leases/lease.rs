@@ -81,6 +81,9 @@ impl Client {
 /// most a tenth slower than the server's. [`Lease::is_held`] is accurate immediately, even after
 /// the machine was suspended. Check it before each step that requires exclusive ownership.
 ///
+/// A lease whose holder is [asked to yield](LeaseLoss::Yielded) counts as lost too, but keeps its
+/// [remaining](Lease::remaining) time. Close it once all work under it has stopped.
+///
 /// **In `ap`**, and for [`Client::membership_lease`], the lease is replaced instead of being lost.
 /// If it is revoked, expires or is unknown to the server, the client creates a new lease and binds
 /// all entries to it, with new fencing tokens. An `ap` client also fails over from a server that
@@ -100,6 +103,8 @@ pub struct Lease {
     pub(crate) revokes_on_drop: bool,
     /// True if [`Lease::close`] has left nothing for `Drop` to revoke.
     is_revoked: bool,
+    /// True once [`Lease::close`] has begun. A deadline that passes later is not its cause.
+    is_closing: bool,
 }
 
 /// An entry's original grant and its current state.
@@ -107,6 +112,25 @@ pub struct Lease {
 pub(crate) struct BoundEntry {
     pub granted: GrantedEntry,
     pub state: watch::Receiver<EntryState>,
+}
+
+impl BoundEntry {
+    pub fn is_lost(&self) -> bool {
+        matches!(self.state.borrow().status, EntryStatus::Lost(_))
+    }
+
+    /// Waits until the entry is lost although its lease is not.
+    pub async fn lost(&self) -> Box<NameLoss> {
+        let mut state = self.state.clone();
+        loop {
+            if let EntryStatus::Lost(loss) = &state.borrow_and_update().status {
+                return loss.clone();
+            }
+            if state.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
 }
 
 impl Lease {
@@ -122,6 +146,7 @@ impl Lease {
             renewer,
             revokes_on_drop: false,
             is_revoked: false,
+            is_closing: false,
         }
     }
 
@@ -146,7 +171,7 @@ impl Lease {
     }
 
     /// Returns how long the lease can be relied on without another keep-alive. That is zero while
-    /// it is being replaced.
+    /// it is being replaced, and after any loss but a yield.
     pub fn remaining(&self) -> Duration {
         self.renewer.remaining()
     }
@@ -233,6 +258,7 @@ impl Lease {
     pub async fn release(&self, granted: &GrantedEntry) -> Result<DeleteOutcome, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
+        renewer.begin_release();
 
         // Forget the entry first, so that the background task does not restore it.
         let Some(state) = renewer.bindings().release(holder) else {
@@ -307,7 +333,9 @@ impl Lease {
     pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
         // If this call fails or is cancelled, `Drop` continues in the background (protocol H12).
         self.revokes_on_drop = true;
+        self.is_closing = true;
         self.task.abort();
+        self.renewer.begin_release();
 
         let client = &self.renewer.client;
         let id = self.id();
@@ -410,14 +438,7 @@ impl Lease {
                 ..renewer.client.options().clone()
             });
             match renewer.write_entry(&client, &holder, &action, &lease, purpose).await {
-                Ok(granted) => {
-                    let state = renewer.bindings().bind(&granted.entry, action, &lease.id);
-                    if let Holder::Owner(name, _) = &holder {
-                        let held_name = client.holdings.add_name(name, granted.entry.token, lease);
-                        renewer.bindings().keep_held_name(&holder, held_name);
-                    }
-                    return Ok(BoundEntry { granted, state });
-                }
+                Ok(granted) => return Ok(self.track(granted, action, lease)),
                 Err(error) if lacks_lease(&error) && renewer.recovery == Recovery::BindAgain => {
                     // The keep-alive makes the background task notice the loss, and replace the
                     // lease.
@@ -434,6 +455,27 @@ impl Lease {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Records an entry that `action` has bound to `lease`, so that keep-alives detect its loss.
+    fn track(&self, granted: GrantedEntry, action: Action, lease: Arc<OwnLease>) -> BoundEntry {
+        let Entry { holder, token, .. } = &granted.entry;
+        let state = self.renewer.bindings().bind(&granted.entry, action, &lease.id);
+        if let Holder::Owner(name, _) = holder {
+            let held_name = self.renewer.client.holdings.add_name(name, *token, lease);
+            self.renewer.bindings().keep_held_name(holder, held_name);
+        }
+        BoundEntry { granted, state }
+    }
+
+    /// Records an entry that a server has bound to this lease, which must never be replaced.
+    pub(crate) fn adopt(&self, granted: GrantedEntry) -> BoundEntry {
+        let meta = granted.entry.meta.clone();
+        let action = match granted.entry.holder.clone() {
+            Holder::Owner(name, owner) => Action::register(name, owner, meta, None),
+            Holder::Member(group, member) => Action::Join { group, member, meta, lease: None },
+        };
+        self.track(granted, action, self.own_lease())
     }
 
     /// Waits until no earlier request can interfere with a write of this entry. The caller's
@@ -469,6 +511,9 @@ fn holder_of(action: &Action) -> Holder {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.task.abort();
+        if !self.is_closing {
+            self.renewer.begin_release();
+        }
 
         // A lost lease may have survived an outage, and would keep its names for another TTL.
         let is_given_up = self.revokes_on_drop || !self.is_held();

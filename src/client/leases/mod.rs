@@ -11,8 +11,10 @@
 //! - [`repair`]: writes entries again, one request at a time thanks to [`entry_locks`]
 //! - [`ending`]: revokes a lease or deletes an entry despite faults
 //! - [`requests`]: the single lease requests, without a background task
+//! - [`borrowed`]: the epoch of a lease that another process keeps alive
 
 mod bindings;
+pub(crate) mod borrowed;
 pub(crate) mod ending;
 mod entry_locks;
 mod keep_alive;
@@ -24,4 +26,5 @@ pub(crate) mod requests;
 pub(crate) mod status;
 mod validity;
 
+pub(crate) use self::renewer::lacks_lease;
 pub(crate) use crate::transport::epoch::OwnLease;

@@ -69,7 +69,11 @@ impl LeaseRenewer {
         };
 
         if !may_survive {
-            let loss = if is_unknown { LeaseLoss::Unknown } else { LeaseLoss::Ended };
+            let loss = match rejection {
+                Rejection::LeaseYielded => LeaseLoss::Yielded,
+                _ if is_unknown => LeaseLoss::Unknown,
+                _ => LeaseLoss::Ended,
+            };
             self.validity().lose(loss);
         }
     }

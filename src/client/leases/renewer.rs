@@ -172,6 +172,13 @@ impl LeaseRenewer {
         Some(loss)
     }
 
+    /// Decides how the history records a release that begins now (protocol C23).
+    pub fn begin_release(&self) {
+        if self.check_loss() == Some(LeaseLoss::Unrenewed) {
+            self.own_lease().mark_expired();
+        }
+    }
+
     pub fn validity(&self) -> MutexGuard<'_, LeaseValidity> {
         self.validity.lock()
     }
@@ -239,7 +246,11 @@ impl LeaseRenewer {
         {
             let handover = action.with_condition(Condition::Token(current.token));
             let client = client.with_timeout(time_left(client, begun));
-            return client.execute_under(to, &handover).await.and_then(granted);
+
+            // In `cp`, a previous lease still has a name only if its deadline had passed.
+            let call = Call::execute(mode, &handover).under(to, &handover);
+            let call = if mode == Mode::Cp { call.after_expiry() } else { call };
+            return client.call(call).await.and_then(granted);
         }
         result
     }
@@ -352,9 +363,12 @@ impl NewLease {
     }
 }
 
-/// Returns whether a server rejected a request because it does not have the lease.
-pub(super) fn lacks_lease(error: &Error) -> bool {
-    matches!(error.rejection(), Some(Rejection::LeaseUnknown | Rejection::LeaseExpired))
+/// Returns whether a server rejected a request because its lease is gone, or takes no new entries.
+pub(crate) fn lacks_lease(error: &Error) -> bool {
+    matches!(
+        error.rejection(),
+        Some(Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseYielded)
+    )
 }
 
 /// Returns the rest of the client's timeout, for an operation that needs several requests.

@@ -55,6 +55,10 @@ pub enum NameLoss {
     /// `ap`: the server does not list the grant, and this lease never registers names again.
     #[error("the server that keeps the lease alive does not list the name under this owner")]
     Unconfirmed { was: Holder },
+    /// `cp`: the holder of a [membership lease](crate::Client::membership_lease) was asked to
+    /// yield. Only the members have moved to a new lease.
+    #[error("the holder was asked to yield")]
+    Yielded { was: Holder },
 }
 
 /// A client's reaction when the registry no longer has its lease, or has never seen one of its

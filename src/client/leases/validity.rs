@@ -84,15 +84,13 @@ impl LeaseValidity {
         self.loss
     }
 
-    /// Returns how long the lease can be relied on without another keep-alive, which is zero
-    /// exactly if the lease is lost. Records the loss if the deadline has passed.
+    /// Returns how long the lease can be relied on without another keep-alive. A lost lease has no
+    /// time left, except after a yield (protocol C26). Records the loss if the deadline has passed.
     pub fn remaining(&mut self, now: BootInstant) -> Duration {
-        if self.loss(now).is_some() {
-            return Duration::ZERO;
+        match self.loss(now) {
+            None | Some(LeaseLoss::Yielded) => self.deadline.since(now),
+            Some(LeaseLoss::Unrenewed | LeaseLoss::Ended | LeaseLoss::Unknown) => Duration::ZERO,
         }
-        let remaining = self.deadline.since(now);
-        debug_assert!(!remaining.is_zero(), "valid at {now:?} without any time left: {self:?}");
-        remaining
     }
 
     /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads out the

@@ -19,13 +19,14 @@ use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, ident};
 use crate::error::Error;
 use crate::event::LeaseLoss;
+use crate::leases::lacks_lease;
 use crate::leases::lease::{BoundEntry, Lease};
 use crate::leases::status::{EntryStatus, NameLoss};
 use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
 /// The time for which one request waits in the queue. A server that has fallen silent delays the
 /// candidate by about this long.
-const QUEUE_WAIT: Duration = Duration::from_secs(3);
+pub(super) const QUEUE_WAIT: Duration = Duration::from_secs(3);
 /// `ap`: the time that a candidate waits before claiming a name that is missing on an unsure server
 /// (one that may lack live entries). After a restart of all servers, a live holder registers again
 /// within this time.
@@ -69,13 +70,17 @@ pub struct Election {
 /// it is dropped or lost. A dropped entry expires with its lease. If that lease was lost, dropping
 /// the entry releases it in the background, so keep it until the work has ended.
 ///
+/// A holder that is [asked to yield](HeldEntryLoss::is_yield) stops as after any loss, but its
+/// [guard](HeldEntry::guard) holds for the [remaining](HeldEntry::remaining) time, so that it can
+/// save a last checkpoint.
+///
 /// In `ap`, the name is lost only when another client owns it or has deleted it. While no server
 /// responds, the name counts as held. It is registered again if the registry has lost it.
 #[derive(Debug)]
 #[must_use = "a dropped entry is no longer kept alive"]
 pub struct HeldEntry {
-    lease: Lease,
-    bound: BoundEntry,
+    pub(super) lease: Lease,
+    pub(super) bound: BoundEntry,
 }
 
 /// The reason why a held name can no longer be relied on.
@@ -88,6 +93,13 @@ pub enum HeldEntryLoss {
     /// The name was deleted, or has another owner.
     #[error("{0}")]
     Taken(Box<NameLoss>),
+}
+
+impl HeldEntryLoss {
+    /// Returns whether the holder was [asked to yield](LeaseLoss::Yielded).
+    pub fn is_yield(&self) -> bool {
+        *self == Self::Lease(LeaseLoss::Yielded)
+    }
 }
 
 impl Election {
@@ -199,7 +211,7 @@ impl Election {
                         _ = lease.lost() => {}
                     }
                 }
-                Some(Rejection::LeaseExpired | Rejection::LeaseUnknown) => return Ok(None),
+                _ if lacks_lease(&error) => return Ok(None),
                 // The name changed while it was being handed over from a previous lease of this
                 // candidate. Try again.
                 Some(Rejection::TokenStale { .. }) => {}
@@ -349,7 +361,7 @@ impl HeldEntry {
     /// exclusive ownership. If another client deletes or takes over the name, this becomes false at
     /// the next keep-alive.
     pub fn is_held(&self) -> bool {
-        !matches!(self.bound.state.borrow().status, EntryStatus::Lost(_)) && self.lease.is_held()
+        !self.bound.is_lost() && self.lease.is_held()
     }
 
     /// Returns how long the name can be relied on without another keep-alive. That is zero while
@@ -361,15 +373,10 @@ impl HeldEntry {
 
     /// Waits until the name is lost, or may be lost. The owner must then stop immediately.
     pub async fn lost(&self) -> HeldEntryLoss {
-        let mut state = self.bound.state.clone();
-        loop {
-            if let EntryStatus::Lost(loss) = &state.borrow_and_update().status {
-                return HeldEntryLoss::Taken(loss.clone());
-            }
-            tokio::select! {
-                loss = self.lease.lost() => return HeldEntryLoss::Lease(loss),
-                Ok(()) = state.changed() => {}
-            }
+        tokio::select! {
+            biased;
+            loss = self.bound.lost() => HeldEntryLoss::Taken(loss),
+            loss = self.lease.lost() => HeldEntryLoss::Lease(loss),
         }
     }
 

@@ -1,9 +1,10 @@
 //! The errors of the recipes.
 
-use quorate_api::{IdentError, Mode, Name, Rejection};
+use quorate_api::{IdentError, Mode, Name};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::leases::lacks_lease;
 
 /// The reason why a semaphore, a pool of shards or a shared configuration has failed.
 #[derive(Debug, thiserror::Error)]
@@ -59,6 +60,5 @@ pub(super) fn require_cp(client: &Client, what: &'static str) -> Result<(), Reci
 
 /// Returns whether another attempt, with a new lease, may succeed.
 pub(super) fn may_retry(error: &Error) -> bool {
-    error.is_transient()
-        || matches!(error.rejection(), Some(Rejection::LeaseExpired | Rejection::LeaseUnknown))
+    error.is_transient() || lacks_lease(error)
 }

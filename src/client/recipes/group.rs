@@ -2,13 +2,13 @@
 //!
 //! Each membership has a lease of its own, which rejoins whenever the member disappears. This file
 //! adds a background task for the writes that the program does not wait for: changes of the
-//! metadata, and in `ap` a first join while no server is available.
+//! metadata, and a first join while no server is available.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, DeleteOutcome, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode,
+    Action, DeleteOutcome, Entry, Filter, Group as GroupName, LeaseId, Member, Meta,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -98,22 +98,18 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Fails if a server rejects the request, and in `cp` also if no server can apply it. In `ap` a
-    /// service can start while the registry is down: the member then joins in the background.
+    /// Fails if a server rejects the request. A service can start while the registry is down: the
+    /// member then joins in the background.
     pub async fn join(
         &self,
         member: impl IntoIdent<Member>,
         meta: impl IntoIdent<Meta>,
         ttl: Duration,
     ) -> Result<HeldMembership, Error> {
-        let on_outage = match self.client.mode() {
-            Mode::Cp => OnOutage::Fail,
-            Mode::Ap => OnOutage::JoinLater,
-        };
-        self.start(ident(member)?, ident(meta)?, ttl, on_outage).await
+        self.start(ident(member)?, ident(meta)?, ttl, OnOutage::JoinLater).await
     }
 
-    /// Joins like [`Group::join`], but fails in both modes if no server can apply the request.
+    /// Joins like [`Group::join`], but fails if no server can apply the request.
     pub async fn try_join(
         &self,
         member: impl IntoIdent<Member>,

@@ -4,7 +4,7 @@
 //! - [`election`]: one holder of a name
 //! - [`group`]: a membership that lasts as long as its process
 //! - [`config`], [`unknown_fields`]: a shared value with compare-and-set
-//! - [`semaphore`], [`queue`]: at most N holders, which are served in order
+//! - [`semaphore`]: at most N holders, which are served in order
 //! - [`shards`]: names that are divided among a pool of workers
 //! - [`error`]: the errors of the last three
 
@@ -12,7 +12,6 @@ pub(crate) mod config;
 pub(crate) mod election;
 pub(crate) mod error;
 pub(crate) mod group;
-mod queue;
 pub(crate) mod semaphore;
 pub(crate) mod shards;
 mod unknown_fields;

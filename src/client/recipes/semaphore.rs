@@ -1,45 +1,44 @@
 //! A fair semaphore: the first N members of a group hold its permits (protocol H5).
 //!
-//! A waiter takes a *place* in the queue by joining the group `NAME/waiters`, whose members are
-//! ordered by their fencing tokens. It watches the group until fewer than N members are ahead. A
-//! permit has the deadline of its place's lease, and a place that is lost is never restored.
+//! The servers keep the queue, and decide whose turn it is. A waiter creates a lease, asks for a
+//! permit under it, and repeats that request until it has one. Its *place* in the queue belongs to
+//! that lease, so a revocation both releases a permit and withdraws a waiter.
 //!
-//! Each waiter brings its own limit, and N is the smallest limit among the waiter and those ahead.
-//! If A, B and C join with the limits 3, 1 and 3, then C waits for B as well. Otherwise B would
-//! work alongside C once A has left, although B allows only one holder.
-//!
-//! A *plain lock* is an [`Election`] for `NAME` itself, and ignores the queue. A holder with a
-//! limit of 1 also registers `NAME`, so that the two exclude each other. A holder with a greater
-//! limit cannot do that, and stops if somebody registers `NAME`.
+//! A *plain lock* is an [`Election`](crate::Election) for `NAME` itself, and ignores the queue. A
+//! holder with a limit of 1 also gets `NAME`, so that the two exclude each other. A holder with a
+//! greater limit watches `NAME`, and stops if somebody registers it.
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_all};
-use quorate_api::{Entry, Filter, Group as GroupName, Guard, Holder, Meta, Name, Owner, Token};
+use quorate_api::{
+    Entry, Filter, Group as GroupName, Guard, Holder, Name, Owner, Rejection, Reply, Revision,
+    SemaphoreBody, Token,
+};
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::election::{Election, HeldEntry, HeldEntryLoss};
-use super::error::{RecipeError, may_retry, require_cp};
-use super::group::Group;
-use super::queue::{QueueView, WaiterMeta, limit_of};
-use super::random;
+use super::election::{HeldEntry, HeldEntryLoss, QUEUE_WAIT};
+use super::error::{RecipeError, require_cp};
 use crate::client::Client;
-use crate::entries::{IntoIdent, ident};
+use crate::entries::{GrantedEntry, IntoIdent, ident};
 use crate::error::Error;
-use crate::leases::lease::Lease;
+use crate::event::LeaseLoss;
+use crate::leases::lease::{BoundEntry, Lease};
+use crate::leases::status::NameLoss;
+use crate::transport::call::Call;
+use crate::transport::response::PermitOutcome;
 use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
-/// The delay after a failed attempt to join the queue.
+/// The mean delay after a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The time that a waiter that gives up waits for the registry to confirm that it has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of waiters beyond the limit that one `Semaphore` adds to the queue. Each waiter
-/// watches all the others, so hundreds of them would overload their process.
+/// Maximum number of waiters beyond the limit that one `Semaphore` adds to the queue. Each of them
+/// needs a lease and a connection, so thousands would use up their process's file descriptors.
 const EXTRA_WAITERS_MAX: usize = 16;
 
 /// A semaphore that serves its waiters in order. With a limit of 1 it is a fair lock.
@@ -53,20 +52,29 @@ pub struct Semaphore {
     client: Client,
     name: Name,
     owner: Owner,
-    queue: GroupName,
     limit: usize,
     ttl: Duration,
     /// Limits the number of this process's tasks that wait in the registry's queue.
     local_queue: Arc<tokio::sync::Semaphore>,
 }
 
-/// The requests that run while a waiter joins the queue, because they do not depend on its place. A
-/// free permit then takes two round trips, or three with a limit of 1. Dropping this cancels them.
-struct Preparation {
-    /// The watch of the queue and the name, once it has their state.
-    watch: JoinSet<Result<Watch, Error>>,
-    /// The lease for the name, if the limit is 1.
-    name_lease: JoinSet<Result<Lease, Error>>,
+/// The task that opens a watch of the semaphore's name. Dropping it cancels the task.
+type OpeningWatch = JoinSet<Result<Watch, Error>>;
+
+/// A permit that the servers have granted under a waiter's lease.
+struct Admission {
+    place: BoundEntry,
+    /// The semaphore's name, if the limit is 1.
+    name: Option<BoundEntry>,
+    /// The open watch of that name, if the limit is above 1.
+    watch: Option<Watch>,
+}
+
+/// The end of a wait that has not led to a permit.
+enum WaitError {
+    /// The waiter has to start again, with a new lease.
+    PlaceLost(HeldEntryLoss),
+    Failed(RecipeError),
 }
 
 /// The reason why a waiter does not have its permit yet.
@@ -74,15 +82,14 @@ struct Preparation {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum WaitReason {
-    /// This many holders and waiters are ahead in the queue.
+    /// This many holders and waiters are ahead in the queue. They may be fewer than the waiter's
+    /// limit, if one of them has a smaller limit, or if the semaphore's name is taken.
     Queued { ahead: usize },
-    /// The waiter's own limit would admit it, but an earlier member has this smaller limit.
-    SmallerLimit { limit: usize },
     /// Other tasks of this process fill its places in the queue.
     QueuedLocally,
     /// No server can apply a request, or a plain lock has the name.
     Failed(Error),
-    /// No server has shown the waiter its position within the client's timeout.
+    /// No server has opened the holder's watch for a plain lock within the client's timeout.
     WatchDelayed,
     /// The waiter has lost its place, and joins the queue again at the back.
     PlaceLost(HeldEntryLoss),
@@ -93,9 +100,10 @@ pub enum WaitReason {
 #[derive(Debug)]
 #[must_use = "dropping a permit releases it"]
 pub struct Permit {
-    /// The entries that have to be held: the name, the place, or both in this order. The first of
-    /// them has the fencing token, and the permit ends at the earliest of their deadlines.
-    entries: Vec<HeldEntry>,
+    /// The entry that has the fencing token: the name if there is one, and otherwise the place.
+    entry: HeldEntry,
+    /// The place of a holder that also has the name. Both have the same lease.
+    place: Option<BoundEntry>,
     /// The loss that `conflict_watch` has detected, if any.
     conflict: Arc<SetOnce<PermitLoss>>,
     /// The task that watches for a plain lock, if the limit is above 1. Dropping it cancels it.
@@ -120,6 +128,13 @@ pub enum PermitLoss {
     WatchRejected(Error),
 }
 
+impl PermitLoss {
+    /// Returns whether the holder was [asked to yield](LeaseLoss::Yielded).
+    pub fn is_yield(&self) -> bool {
+        matches!(self, Self::Entry(loss) if loss.is_yield())
+    }
+}
+
 impl Semaphore {
     /// Refers to a semaphore with `limit` permits. `owner` tells operators who holds or waits.
     ///
@@ -142,16 +157,9 @@ impl Semaphore {
         let places =
             limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
         let local_queue = Arc::new(tokio::sync::Semaphore::new(places));
-        let queue = format!("{name}/waiters").parse()?;
-        Ok(Self {
-            client: client.clone(),
-            name,
-            owner,
-            queue,
-            limit,
-            ttl: Duration::from_secs(10),
-            local_queue,
-        })
+        let ttl = Duration::from_secs(10);
+        format!("{name}/waiters").parse::<GroupName>()?;
+        Ok(Self { client: client.clone(), name, owner, limit, ttl, local_queue })
     }
 
     /// Sets how long a permit stays taken if its holder fails. The default is 10 s.
@@ -217,11 +225,12 @@ impl Semaphore {
             }
         };
 
-        // Each round takes a new place at the back. Dropping a place releases it.
+        // Each round takes a new place at the back, with a new lease.
         loop {
-            let preparation = self.prepare();
-            let place = tokio::select! {
-                place = self.enqueue(&mut on_wait) => place?,
+            // The watch of a permit that is free should not cost another round trip.
+            let opening = self.open_watch();
+            let lease = tokio::select! {
+                lease = self.create_lease(&mut on_wait) => lease?,
                 () = &mut give_up => return Ok(None),
             };
 
@@ -229,183 +238,180 @@ impl Semaphore {
             let result = tokio::select! {
                 biased;
                 () = &mut give_up => Ok(None),
-                loss = place.lost() => {
+                loss = lease.lost() => Err(WaitError::PlaceLost(HeldEntryLoss::Lease(loss))),
+                admitted = self.wait_for_turn(&lease, opening, &mut on_wait) => admitted.map(Some),
+            };
+
+            let result = match result {
+                Ok(Some(admission)) => {
+                    // The process may have been paused since its turn came.
+                    let permit = Permit::new(lease, admission);
+                    if permit.is_held() {
+                        return Ok(Some(permit));
+                    }
+                    continue;
+                }
+                Err(WaitError::PlaceLost(loss)) => {
                     on_wait(WaitReason::PlaceLost(loss));
                     continue;
                 }
-                permit = self.wait_for_turn(&place, preparation, &mut on_wait) => permit.map(Some),
+                Ok(None) => Ok(None),
+                Err(WaitError::Failed(error)) => Err(error),
             };
 
             // After giving up or failing, leave now, because the process may be about to exit.
-            let Ok(Some(mut permit)) = result else {
-                let _ = timeout(LEAVE_TIMEOUT, place.resign()).await;
-                return result;
-            };
+            let _ = timeout(LEAVE_TIMEOUT, lease.close()).await;
+            return result;
+        }
+    }
 
-            // The process may have been paused since its turn came, so check the deadline again.
-            permit.entries.push(place);
-            if permit.is_held() {
-                return Ok(Some(permit));
+    /// Creates the lease of one place, and retries through an outage. Dropping it revokes it.
+    async fn create_lease(&self, on_wait: &mut impl FnMut(WaitReason)) -> Result<Lease, Error> {
+        loop {
+            match self.client.single_lease(self.ttl).await {
+                Ok(mut lease) => {
+                    lease.revokes_on_drop = true;
+                    return Ok(lease.without_rejoins());
+                }
+                Err(error) => self.pause_or_fail(error, on_wait).await?,
             }
         }
     }
 
-    fn prepare(&self) -> Preparation {
-        let filter = Filter {
-            names: vec![self.name.clone()],
-            groups: vec![self.queue.clone()],
-            ..Filter::default()
+    /// Asks for a permit until the servers grant one, and reports each new reason to wait.
+    async fn wait_for_turn(
+        &self,
+        lease: &Lease,
+        mut opening: Option<OpeningWatch>,
+        on_wait: &mut impl FnMut(WaitReason),
+    ) -> Result<Admission, WaitError> {
+        let own_lease = lease.own_lease();
+        let body = SemaphoreBody {
+            owner: self.owner.to_string(),
+            limit: self.limit as u64,
+            lease: own_lease.id.to_string(),
         };
+        let failed = |error: Error| WaitError::Failed(error.into());
 
-        // Like the waiter's lease, the watch survives rejections for one TTL (protocol H9).
+        let mut queued = None::<Entry>;
+        let mut reported = None;
+        loop {
+            // The first request does not wait, so that the application learns its position. The
+            // first server gets half of the timeout.
+            let wait = if queued.is_some() { QUEUE_WAIT } else { Duration::ZERO };
+            let client = &self.client;
+            let client = client.with_timeout(client.options().timeout.saturating_add(2 * wait));
+            let token = queued.as_ref().map(|place| place.token);
+            let began = Instant::now();
+            let call = Call::permit(&self.name, &body, token, &own_lease, wait);
+            let Reply { value, revision, provenance } = match client.call(call).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    reported = None;
+                    self.pause_or_fail(error, on_wait).await.map_err(failed)?;
+                    continue;
+                }
+            };
+
+            match value {
+                PermitOutcome::Queued { place, ahead } => {
+                    opening = None;
+                    queued = Some(place);
+                    if reported.replace(ahead) != Some(ahead) {
+                        on_wait(WaitReason::Queued { ahead: ahead as usize });
+                    }
+
+                    // A server that cannot hold the request must not be asked in a busy loop.
+                    if began.elapsed() < RETRY_PAUSE.min(wait) {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                }
+                PermitOutcome::Rejected(rejection) => return Err(self.explain(rejection, queued)),
+                PermitOutcome::Granted { place, name } => {
+                    let adopt = |entry| {
+                        let revision = revision.clone();
+                        let new = true;
+                        lease.adopt(GrantedEntry { entry, new, hides: None, revision, provenance })
+                    };
+                    let mut admission =
+                        Admission { place: adopt(place), name: name.map(adopt), watch: None };
+
+                    if let Some(opening) = opening.or_else(|| self.open_watch()) {
+                        let watch = self.wait_until_open(opening, on_wait).await;
+                        admission.watch = Some(watch.map_err(failed)?);
+                    }
+                    return Ok(admission);
+                }
+            }
+        }
+    }
+
+    /// Interprets the rejection of a request for a permit. `place` is the waiter's, if it had one.
+    fn explain(&self, rejection: Rejection, place: Option<Entry>) -> WaitError {
+        let loss = match (rejection, place) {
+            (Rejection::NameTaken { current }, _) => {
+                let owner = current.holder_text().to_owned();
+                return WaitError::Failed(RecipeError::PlainLock {
+                    name: self.name.clone(),
+                    owner,
+                });
+            }
+            (Rejection::TokenStale { .. }, Some(place)) => {
+                HeldEntryLoss::Taken(Box::new(NameLoss::Removed { was: place.holder }))
+            }
+            (Rejection::LeaseYielded, _) => HeldEntryLoss::Lease(LeaseLoss::Yielded),
+            (
+                Rejection::LeaseExpired | Rejection::LeaseUnknown | Rejection::TokenStale { .. },
+                _,
+            ) => HeldEntryLoss::Lease(LeaseLoss::Ended),
+            (other, _) => return WaitError::Failed(Error::rejected(other).into()),
+        };
+        WaitError::PlaceLost(loss)
+    }
+
+    /// Pauses before the next attempt, or returns an error that waiting cannot fix.
+    async fn pause_or_fail(
+        &self,
+        error: Error,
+        on_wait: &mut impl FnMut(WaitReason),
+    ) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+        on_wait(WaitReason::Failed(error));
+        sleep(RETRY_PAUSE.mul_f64(self.client.env().jitter(0.5..1.5))).await;
+        Ok(())
+    }
+
+    /// Begins to watch for a plain lock, unless the holder will have the name itself.
+    fn open_watch(&self) -> Option<OpeningWatch> {
+        if self.limit == 1 {
+            return None;
+        }
+
+        // Like the holder's lease, the watch survives rejections for one TTL (protocol H9).
+        let filter = Filter { names: vec![self.name.clone()], ..Filter::default() };
         let mut watch = self.client.watch(filter).with_state().with_grace(self.ttl);
-        let mut preparation = Preparation { watch: JoinSet::new(), name_lease: JoinSet::new() };
-        preparation.watch.spawn(async move {
+        let mut opening = JoinSet::new();
+        opening.spawn(async move {
             while next_update(&mut watch).await? != WatchUpdate::Synced {}
             Ok(watch)
         });
-
-        if self.limit == 1 {
-            let client = self.client.clone();
-            let ttl = self.ttl;
-            preparation.name_lease.spawn(async move {
-                let mut lease = client.lease(ttl).await?;
-                lease.revokes_on_drop = true;
-                Ok(lease)
-            });
-        }
-        preparation
+        Some(opening)
     }
 
-    /// Joins the queue, and retries through an outage.
-    async fn enqueue(&self, on_wait: &mut impl FnMut(WaitReason)) -> Result<HeldEntry, Error> {
-        let queue = Group::new(&self.client, &self.queue)?;
+    async fn wait_until_open(
+        &self,
+        mut opening: OpeningWatch,
+        on_wait: &mut impl FnMut(WaitReason),
+    ) -> Result<Watch, Error> {
         loop {
-            // Use a new id each time, because an earlier attempt may have joined after all.
-            let member = format!("{}/{:016x}", self.owner, random(&self.client));
-            match queue.join_once(member, self.meta(), self.ttl).await {
-                Ok(place) => return Ok(place.release_on_drop()),
-                Err(error) if may_retry(&error) => on_wait(WaitReason::Failed(error)),
-                Err(error) => return Err(error),
-            }
-            sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Waits until it is the turn of `place`. The caller adds `place` to the returned permit.
-    async fn wait_for_turn(
-        &self,
-        place: &HeldEntry,
-        Preparation { watch, mut name_lease }: Preparation,
-        on_wait: &mut impl FnMut(WaitReason),
-    ) -> Result<Permit, RecipeError> {
-        let (watch, view) = self.wait_in_queue(watch, place, on_wait).await?;
-
-        // Several holders cannot share the name, so each of them keeps watching it.
-        if self.limit > 1 {
-            let mut permit = Permit::of(Vec::new());
-            permit.conflict_watch.spawn(detect_plain_lock(watch, permit.conflict.clone()));
-            return Ok(permit);
-        }
-        drop(watch);
-
-        // A sole holder excludes a plain lock by taking the name itself. Usually the name is free.
-        if view.name.is_none()
-            && let Some(Ok(Ok(lease))) = name_lease.join_next().await
-            && lease.is_held()
-        {
-            let register = self.client.register(&self.name, &self.owner).meta(self.meta());
-            if let Ok(name) = HeldEntry::acquire(lease, register.action()?).await {
-                return Ok(Permit::from(name));
-            }
-        }
-        drop(name_lease);
-
-        // An election waits for the name, retries after failures, and reports both.
-        let election =
-            Election::new(&self.client, &self.name, &self.owner)?.ttl(self.ttl).meta(self.meta());
-        let name =
-            election.campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone()))).await?;
-        Ok(Permit::from(name))
-    }
-
-    /// Follows the queue until `place` has no reason to wait, and reports each new reason.
-    async fn wait_in_queue(
-        &self,
-        mut opening: JoinSet<Result<Watch, Error>>,
-        place: &HeldEntry,
-        on_wait: &mut impl FnMut(WaitReason),
-    ) -> Result<(Watch, QueueView), RecipeError> {
-        let timeout = self.client.options().timeout;
-        let mut delay = pin!(sleep(timeout));
-        let mut watch = loop {
             tokio::select! {
                 // The task ends without a result only while the runtime is shutting down.
-                Some(Ok(watch)) = opening.join_next() => break watch?,
-                () = &mut delay => {
-                    on_wait(WaitReason::WatchDelayed);
-                    delay.set(sleep(timeout));
-                }
-            }
-        };
-
-        let mut view = QueueView::new(place.token(), watch.entries());
-        let mut reported = None;
-        loop {
-            // Only a view that includes this waiter's join is known to include all earlier joins.
-            // A stale view can then delay the permit, but cannot grant it too early.
-            if view.has_own_place {
-                let Some(reason) = self.reason_to_wait(&view)? else { return Ok((watch, view)) };
-                if reported.as_ref() != Some(&reason) {
-                    reported = Some(reason.clone());
-                    on_wait(reason);
-                }
-            }
-
-            tokio::select! {
-                update = next_update(&mut watch) => {
-                    if let WatchUpdate::Change(set) = update? {
-                        set.changes.iter().for_each(|change| view.apply(change));
-                    }
-                }
-                () = &mut delay, if reported.is_none() => {
-                    on_wait(WaitReason::WatchDelayed);
-                    delay.set(sleep(timeout));
-                }
+                Some(Ok(watch)) = opening.join_next() => return watch,
+                () = sleep(self.client.options().timeout) => on_wait(WaitReason::WatchDelayed),
             }
         }
-    }
-
-    /// Returns why a waiter has to wait, or `None` if it is its turn.
-    fn reason_to_wait(&self, view: &QueueView) -> Result<Option<WaitReason>, RecipeError> {
-        // A name without the metadata of a semaphore's sole holder is a plain lock.
-        if self.limit > 1
-            && let Some(name) = &view.name
-            && limit_of(name) != Some(1)
-        {
-            let owner = name.holder_text().to_owned();
-            return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
-        }
-
-        let ahead = view.ahead();
-        if ahead >= self.limit {
-            return Ok(Some(WaitReason::Queued { ahead }));
-        }
-        if let Some(limit) = view.smallest_limit_ahead()
-            && ahead >= limit
-        {
-            return Ok(Some(WaitReason::SmallerLimit { limit }));
-        }
-
-        // The name of a holder with a limit of 1 can outlast its place in the queue.
-        if self.limit > 1 && view.name.is_some() {
-            return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
-        }
-        Ok(None)
-    }
-
-    fn meta(&self) -> Meta {
-        Meta::encode(&WaiterMeta { limit: self.limit }).expect("it is a small object")
     }
 }
 
@@ -417,16 +423,28 @@ async fn next_update(watch: &mut Watch) -> Result<WatchUpdate, Error> {
     })
 }
 
+/// Returns the loss of a permit that was granted at this revision, if the watch shows a plain lock.
+fn plain_lock(watch: &Watch, granted_at: &Revision) -> Option<PermitLoss> {
+    // The name was free at that revision, so an older grant is only left in a watch that lags.
+    let name = watch.entries().next()?;
+    match (name.token, granted_at) {
+        (Token::Cp(token), Revision::Cp(revision)) if token <= *revision => None,
+        _ => Some(PermitLoss::PlainLock { owner: name.holder_text().to_owned() }),
+    }
+}
+
 /// Sets the conflict when somebody registers the name, because a plain lock ignores the queue.
-async fn detect_plain_lock(mut watch: Watch, conflict: Arc<SetOnce<PermitLoss>>) {
+async fn detect_plain_lock(
+    mut watch: Watch,
+    granted_at: Revision,
+    conflict: Arc<SetOnce<PermitLoss>>,
+) {
     let loss = loop {
+        if let Some(loss) = plain_lock(&watch, &granted_at) {
+            break loss;
+        }
         if let Err(error) = next_update(&mut watch).await {
             break PermitLoss::WatchRejected(error);
-        }
-
-        // Names precede members, so this takes constant time.
-        if let Some(Entry { holder: Holder::Owner(_, owner), .. }) = watch.entries().next() {
-            break PermitLoss::PlainLock { owner: owner.to_string() };
         }
     };
     let _ = conflict.set(loss);
@@ -435,55 +453,74 @@ async fn detect_plain_lock(mut watch: Watch, conflict: Arc<SetOnce<PermitLoss>>)
 /// Wraps the name of an election, for code that works under either kind of lock.
 impl From<HeldEntry> for Permit {
     fn from(entry: HeldEntry) -> Self {
-        Self::of(vec![entry.release_on_drop()])
+        let entry = entry.release_on_drop();
+        Self { entry, place: None, conflict: Arc::default(), conflict_watch: JoinSet::new() }
     }
 }
 
 impl Permit {
-    fn of(entries: Vec<HeldEntry>) -> Self {
-        Self { entries, conflict: Arc::default(), conflict_watch: JoinSet::new() }
+    fn new(lease: Lease, Admission { place, name, watch }: Admission) -> Self {
+        let granted_at = place.granted.revision.clone();
+        let mut permit = match name {
+            Some(name) => Self { place: Some(place), ..HeldEntry { lease, bound: name }.into() },
+            None => HeldEntry { lease, bound: place }.into(),
+        };
+
+        // If the watch shows a plain lock already, the permit must never count as held.
+        if let Some(watch) = watch {
+            permit.conflict = Arc::new(SetOnce::new_with(plain_lock(&watch, &granted_at)));
+            let detecting = detect_plain_lock(watch, granted_at, permit.conflict.clone());
+            permit.conflict_watch.spawn(detecting);
+        }
+        permit
     }
 
     /// Returns the fencing token. With a limit above 1, several fencing tokens are valid at a time.
     pub fn token(&self) -> Token {
-        self.entries[0].token()
+        self.entry.token()
     }
 
     /// Returns the guard that lets a write succeed only while the permit is held. With a limit
     /// above 1 there is none, because the holders do not have the name.
     pub fn guard(&self) -> Option<Guard> {
-        let first = &self.entries[0];
-        matches!(first.granted().entry.holder, Holder::Owner(..)).then(|| first.guard())
+        matches!(self.entry.granted().entry.holder, Holder::Owner(..)).then(|| self.entry.guard())
     }
 
     /// Returns whether the permit can still be relied on. Check this before each step of the work.
     pub fn is_held(&self) -> bool {
-        !self.conflict.initialized() && self.entries.iter().all(HeldEntry::is_held)
+        !self.is_void() && self.entry.is_held()
     }
 
-    /// Returns how long the permit can be relied on without another keep-alive.
+    /// Returns how long the permit can be relied on without another keep-alive. A holder that was
+    /// [asked to yield](PermitLoss::is_yield) may use that time to save its work.
     pub fn remaining(&self) -> Duration {
-        if self.conflict.initialized() {
-            return Duration::ZERO;
-        }
-        self.entries.iter().map(HeldEntry::remaining).min().unwrap_or_default()
+        if self.is_void() { Duration::ZERO } else { self.entry.remaining() }
+    }
+
+    /// Returns whether the permit has ended although its first entry may still be held.
+    fn is_void(&self) -> bool {
+        self.conflict.initialized() || self.place.as_ref().is_some_and(BoundEntry::is_lost)
     }
 
     /// Waits until the permit is lost, or may be. The holder must then stop immediately.
     pub async fn lost(&self) -> PermitLoss {
-        let losses = self.entries.iter().map(|entry| Box::pin(entry.lost()));
+        let place = self.place.as_ref().unwrap_or(&self.entry.bound);
         tokio::select! {
-            (loss, ..) = select_all(losses) => PermitLoss::Entry(loss),
+            biased;
             loss = self.conflict.wait() => loss.clone(),
+            loss = place.lost() => PermitLoss::Entry(HeldEntryLoss::Taken(loss)),
+            loss = self.entry.lost() => PermitLoss::Entry(loss),
         }
     }
 
     /// Passes the permit on to the next waiter. If this fails, the client keeps trying.
     pub async fn release(self) -> Result<(), Error> {
-        let results = join_all(self.entries.into_iter().map(HeldEntry::resign)).await;
-        for result in results {
-            result?;
-        }
-        Ok(())
+        self.entry.resign().await.map(drop)
+    }
+
+    /// Makes the history show an expiry instead of the release that follows. This is for work that
+    /// was stopped shortly before the deadline, because keep-alives had failed.
+    pub fn blame_expiry(&self) {
+        self.entry.lease.own_lease().mark_expired();
     }
 }

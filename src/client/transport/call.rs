@@ -17,11 +17,11 @@ use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
-    DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
-    LeaseTerms, MemberBody, MessageBody, Mode, Name, NameHistory, NameSelection, NodeId, Outcome,
-    Permissions, Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
-    RevokedLeasesBody, SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody,
-    batch, lease, message, write,
+    DeletePrefixBody, DeletedPageBody, DescriptionBody, Entry, Faults, Guard, KeepAliveReply,
+    LeaderBody, LeaseId, LeaseTerms, MemberBody, MessageBody, Mode, Name, NameHistory,
+    NameSelection, NodeId, Outcome, Permissions, Query, QueryResult, ReadyBody, Recipient,
+    RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody, SemaphoreBody,
+    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,7 +34,7 @@ use super::epoch::OwnLease;
 use super::list_stream::ListStream;
 use super::options::CallOptions;
 use super::request::{self, BODY_CAPACITY, PreparedRequest};
-use super::response;
+use super::response::{self, PermitOutcome};
 use crate::error::{Cause, CommandError, IoError};
 
 /// The body of a request that has none.
@@ -185,6 +185,15 @@ impl<'a, T, E> Call<'a, T, E> {
         self.amended(|request| request.path.push_str("&keep_meta=true"))
     }
 
+    /// Says that the holder ends its names because it could not renew its lease in time. The
+    /// history of `cp` then shows an expiry instead of a release.
+    pub fn after_expiry(self) -> Self
+    where
+        E: 'a,
+    {
+        self.amended(PreparedRequest::blame_expiry)
+    }
+
     /// Changes the request of each attempt, which then shares no request with others.
     pub(crate) fn amended(self, amend: impl Fn(&mut PreparedRequest) + Send + Sync + 'a) -> Self
     where
@@ -247,9 +256,41 @@ impl<'a> Call<'a, (), ()> {
         lease: &'a OwnLease,
         wait: Duration,
     ) -> Call<'a, Reply<Outcome>, CommandError> {
-        let request = move |options: &CallOptions| Ok(request::waiting(action, wait, options));
+        let request = move |options: &CallOptions| {
+            Ok(request::waiting(wait, options, |it| request::command(Mode::Cp, action, it)))
+        };
         let call = Call::execute(Mode::Cp, action);
         Call { request: Box::new(request), resend: Resend::Waiting, lease: Some(lease), ..call }
+    }
+
+    /// Asks for a permit of a semaphore, and waits for up to `wait` (protocol H5). A repetition
+    /// finds the same place, because the lease identifies it.
+    pub(crate) fn permit(
+        semaphore: &'a Name,
+        body: &'a SemaphoreBody,
+        place: Option<Token>,
+        lease: &'a OwnLease,
+        wait: Duration,
+    ) -> Call<'a, Reply<PermitOutcome>, CommandError> {
+        let request = move |options: &CallOptions| {
+            Ok(request::waiting(wait, options, |it| request::permit(semaphore, body, place, it)))
+        };
+        Call { lease: Some(lease), ..Call::new(Resend::Waiting, request, response::parse_permit) }
+    }
+
+    /// Asks the holder of a name or of a permit to yield.
+    pub(crate) fn ask_to_yield(
+        mode: Mode,
+        name: &'a Name,
+        token: Option<Token>,
+        force: bool,
+    ) -> Call<'a, Option<Entry>, CommandError> {
+        // Without a fencing token, a repetition could ask the successor.
+        Call::new(
+            Resend::if_idempotent(token.is_some()),
+            move |options| Ok(request::ask_to_yield(mode, name, token, force, options)),
+            response::parse_yield,
+        )
     }
 
     /// Executes up to 1,000 commands in order, and returns the outcome of each. Lease commands are
@@ -340,8 +381,17 @@ impl<'a> Call<'a, (), ()> {
     pub(crate) fn history(mode: Mode, name: &'a Name) -> Call<'a, NameHistory, Cause> {
         Call::new(
             Resend::Hedged,
-            move |options| Ok(request::history(mode, name, options)),
+            move |options| Ok(request::report(mode, name, "history", options)),
             move |response| response::parse_history(mode, response),
+        )
+    }
+
+    /// Describes a lock, a semaphore or a pool, with the consistency of a query.
+    pub(crate) fn describe(mode: Mode, name: &'a Name) -> Call<'a, DescriptionBody, Cause> {
+        Call::new(
+            Resend::Hedged,
+            move |options| Ok(request::report(mode, name, "description", options)),
+            response::parse_description,
         )
     }
 
@@ -460,9 +510,10 @@ impl<'a> Call<'a, (), ()> {
 
     /// Returns the mode that the server uses for paths without a mode.
     pub fn default_mode() -> Call<'a, Mode, Cause> {
-        // A server rejects this limit, and names its mode in the response. A valid request would
-        // need a quorum or a permission.
-        let request = |_: &CallOptions| Ok(PreparedRequest::get("/v1/leases?limit=0".to_owned()));
+        // Every credential may make this query, and every response to it names the mode. The short
+        // timeout keeps a server without a quorum from delaying a command that needs none.
+        let path = "/v1/groups?timeout_ms=250&limit=1&prefix=~mode";
+        let request = |_: &CallOptions| Ok(PreparedRequest::get(path.to_owned()));
         Call::new(Resend::Hedged, request, response::parse_mode)
     }
 

@@ -141,7 +141,7 @@ impl Connection {
             return Ok((response, Some(self)));
         };
 
-        let stream = StreamBody { body, driver: self.driver, _sender: self.sender, is_closed };
+        let stream = StreamBody::new(body, self.driver, self.sender, is_closed);
         response.stream = Some(Arc::new(Mutex::new(Some(stream))));
         Ok((response, None))
     }
@@ -161,7 +161,7 @@ impl Connection {
             return Ok(ResponseStart::Whole(whole));
         }
 
-        let body = StreamBody { body: response.into_body(), driver, _sender: sender, is_closed };
+        let body = StreamBody::new(response.into_body(), driver, sender, is_closed);
         Ok(ResponseStart::Stream(Box::new(body)))
     }
 }
@@ -194,9 +194,20 @@ pub(crate) struct StreamBody {
     _sender: SendRequest<Full<Bytes>>,
     /// True once the driver has finished.
     is_closed: bool,
+    /// The URL of the server that sends a list, for the error if that list is cut off.
+    pub server: String,
 }
 
 impl StreamBody {
+    fn new(
+        body: Incoming,
+        driver: Driver,
+        sender: SendRequest<Full<Bytes>>,
+        is_closed: bool,
+    ) -> Self {
+        Self { body, driver, _sender: sender, is_closed, server: String::new() }
+    }
+
     /// Returns the next chunk, or `None` at the end. It is cancel safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
         loop {

@@ -4,8 +4,8 @@
 //! unless it gets a definite result. The servers of `cp` reject an attempt once they have seen a
 //! higher epoch. Those of `ap` do not, so there the epoch only tells the repair what to look for.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use quorate_api::{Action, LeaseEpoch, LeaseId, Mode, Provenance};
 
@@ -22,11 +22,20 @@ pub(crate) struct OwnLease {
     /// sent, in `ap` and for a previous lease that is only revoked.
     incarnation: AtomicU64,
     epoch: AtomicU64,
+    /// True if the holder has stopped because the lease could not be renewed. Each later write says
+    /// so, and the history does not call it a release (protocol C23).
+    is_expired: AtomicBool,
 }
 
 impl OwnLease {
     pub fn new(id: LeaseId) -> Self {
-        Self { id, incarnation: AtomicU64::new(0), epoch: AtomicU64::new(0) }
+        Self::alive_at(id, 0)
+    }
+
+    /// Returns a lease of `cp` that was alive at this revision.
+    pub fn alive_at(id: LeaseId, revision: u64) -> Self {
+        let incarnation = AtomicU64::new(revision);
+        Self { id, incarnation, epoch: AtomicU64::new(0), is_expired: AtomicBool::new(false) }
     }
 
     /// Returns the lease that a response has created or renewed. Fails in a `cp` cluster that would
@@ -49,6 +58,18 @@ impl OwnLease {
     /// Returns a number that grows whenever an attempt is abandoned.
     pub fn epoch(&self) -> u64 {
         self.epoch.load(SeqCst)
+    }
+
+    pub fn raise_epoch(&self) {
+        self.epoch.fetch_add(1, SeqCst);
+    }
+
+    pub fn mark_expired(&self) {
+        self.is_expired.store(true, SeqCst);
+    }
+
+    pub fn is_expired(&self) -> bool {
+        self.is_expired.load(SeqCst)
     }
 
     /// Returns whether an action under this lease may be sent again after an abandoned attempt.

@@ -67,7 +67,16 @@ impl ListStream {
     /// Fails if the server sends nothing for `timeout`, or the list is cut off.
     pub async fn next(&mut self, timeout: Duration) -> Result<Option<QueryResult>, Error> {
         let part = self.read_part(timeout).await;
-        part.map_err(|cause| Error::NoResponse(Causes::of("the server", cause)))
+        part.map_err(|cause| {
+            let (ListState::Rows(body, _) | ListState::Json(body, ..)) = &self.state else {
+                unreachable!("a list that is complete cannot fail")
+            };
+            let cause = match cause {
+                Cause::Outdated => cause,
+                _ => Cause::CutOff(Box::new(cause)),
+            };
+            Error::NoResponse(Causes::of(&body.server, cause))
+        })
     }
 
     /// Reads all parts, and joins them.

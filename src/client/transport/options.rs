@@ -29,6 +29,9 @@ pub struct CallOptions {
     pub large_meta: Option<bool>,
     /// Lists of names and members: omit all metadata.
     pub omits_meta: bool,
+    /// Report a status 429 as [`Cause::Overloaded`](crate::Cause::Overloaded) if it has advice, for
+    /// a program whose user reads the error.
+    pub explains_overload: bool,
     /// `cp`: let the server forward the request to the leader. Otherwise a follower responds with
     /// [`NotLeader`](quorate_api::FailureReason::NotLeader).
     pub forward: bool,
@@ -45,6 +48,7 @@ impl Default for CallOptions {
             include_hidden: false,
             large_meta: None,
             omits_meta: false,
+            explains_overload: false,
             forward: true,
         }
     }

@@ -13,8 +13,8 @@ use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::quote;
 use quorate_api::{
     Action, Condition, Consistency, Filter, Group, LeaseId, LookupBody, Member, Mode, Name,
-    NameSelection, Owner, PAGE_LIMIT_DEFAULT, Page, Query, Token, WatchFrom, WatchRequest, header,
-    lease, write,
+    NameSelection, Owner, PAGE_LIMIT_DEFAULT, Page, Query, SemaphoreBody, Token, WatchFrom,
+    WatchRequest, header, lease, write,
 };
 use serde::Serialize;
 
@@ -22,6 +22,7 @@ use super::options::CallOptions;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub(super) const EPOCH: HeaderName = HeaderName::from_static(header::EPOCH);
+const CAUSE: HeaderName = HeaderName::from_static(header::CAUSE);
 const WAIT: HeaderName = HeaderName::from_static(header::WAIT);
 const HIDDEN: HeaderName = HeaderName::from_static(header::HIDDEN);
 const LARGE_META: HeaderName = HeaderName::from_static(header::LARGE_META);
@@ -66,6 +67,13 @@ impl PreparedRequest {
         self.path = path + parameters;
     }
 
+    /// Says that the holder sends this write because its lease could not be renewed (protocol C23).
+    pub(super) fn blame_expiry(&mut self) {
+        if self.headers.iter().all(|(name, _)| name != CAUSE) {
+            self.headers.push((CAUSE, "expiry".to_owned()));
+        }
+    }
+
     fn delete(path: String) -> Self {
         Self::new(Method::DELETE, path, Vec::new())
     }
@@ -103,13 +111,45 @@ pub(super) fn announce_large_meta(
     }
 }
 
-/// Builds the request for a registration in `cp` that waits in the queue of its name. The wait
-/// leaves at least a quarter of the timeout for the write that precedes it.
-pub(super) fn waiting(action: &Action, wait: Duration, options: &CallOptions) -> PreparedRequest {
+/// Builds a request that waits in a queue of `cp`. The wait leaves at least a quarter of the
+/// timeout for the write that precedes it, which `write` builds.
+pub(super) fn waiting(
+    wait: Duration,
+    options: &CallOptions,
+    write: impl FnOnce(&CallOptions) -> PreparedRequest,
+) -> PreparedRequest {
     let wait = wait.min(options.timeout / 4 * 3);
-    let options = CallOptions { timeout: options.timeout - wait, ..options.clone() };
-    let mut request = command(Mode::Cp, action, &options);
+    let mut request = write(&CallOptions { timeout: options.timeout - wait, ..options.clone() });
     request.headers.push((WAIT, wait.as_millis().to_string()));
+    request
+}
+
+/// Builds the request for a permit. `place` is the fencing token of the waiter's place, if known.
+pub(super) fn permit(
+    semaphore: &Name,
+    body: &SemaphoreBody,
+    place: Option<Token>,
+    options: &CallOptions,
+) -> PreparedRequest {
+    let path = format!("/v1/cp/semaphores/{}", quote(semaphore.as_str()));
+    let mut request = post(Mode::Cp, path, write::bytes(BODY_CAPACITY, body), options);
+    push_fencing_token(&mut request.path, place);
+    PreparedRequest { method: Method::PUT, ..request }
+}
+
+/// Builds the request that asks a holder to yield.
+pub(super) fn ask_to_yield(
+    mode: Mode,
+    name: &Name,
+    token: Option<Token>,
+    force: bool,
+    options: &CallOptions,
+) -> PreparedRequest {
+    let mut request = post(mode, name_path(mode, name) + "/yield", Vec::new(), options);
+    push_fencing_token(&mut request.path, token);
+    if force {
+        push(&mut request.path, "&force", true);
+    }
     request
 }
 
@@ -249,9 +289,14 @@ fn push_selection(path: &mut String, query: &Query) {
     }
 }
 
-/// Builds the request for the history of a name.
-pub(super) fn history(mode: Mode, name: &Name, options: &CallOptions) -> PreparedRequest {
-    let mut path = name_path(mode, name) + "/history";
+/// Builds the request for a report on a name: its `history` or its `description`.
+pub(super) fn report(
+    mode: Mode,
+    name: &Name,
+    report: &str,
+    options: &CallOptions,
+) -> PreparedRequest {
+    let mut path = format!("{}/{report}", name_path(mode, name));
     push_timeout(&mut path, options.timeout);
     push_consistency(&mut path, options);
     push_forward(&mut path, mode, options);

@@ -16,9 +16,9 @@
 use std::str::FromStr;
 
 use quorate_api::{
-    Action, Code, DecodeError, EntryBody, FailureOutcome, FailureReason, HistoryBody, Mode,
-    NameHistory, Outcome, Provenance, Query, QueryResult, ReceivedProblem, Rejection, Reply,
-    Revision, batch, header, read,
+    Action, Code, DecodeError, DescriptionBody, Entry, EntryBody, FailureOutcome, FailureReason,
+    HistoryBody, Mode, NameHistory, Outcome, PermitBody, Provenance, Query, QueryResult,
+    ReceivedProblem, Rejection, Reply, Revision, batch, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -73,6 +73,79 @@ pub(super) fn higher_epoch(response: &Response) -> Option<u64> {
         return None;
     }
     read::problem(Mode::Cp, &response.body).ok()?.epoch
+}
+
+/// Returns the advice of a server that has not applied a request because it is overloaded.
+pub(super) fn overload_advice(response: &Response) -> Option<String> {
+    if response.status != Code::Overloaded.row().status {
+        return None;
+    }
+    let problem = read::problem(ANY_MODE, &response.body).ok()?;
+    let outcome = problem.code.outcome(response.status, problem.outcome);
+    if outcome == FailureOutcome::NotApplied { problem.detail } else { None }
+}
+
+/// Returns whether the server lacks the route of a request, because it is too old.
+fn is_outdated(response: &Response) -> bool {
+    response.status == Code::NoSuchRoute.row().status
+        && read::problem(ANY_MODE, &response.body).is_ok_and(|it| it.code == Code::NoSuchRoute)
+}
+
+/// Parses the description of a name.
+pub(super) fn parse_description(response: &Response) -> Result<DescriptionBody, Cause> {
+    if is_outdated(response) { Err(Cause::Outdated) } else { parse_plain(response) }
+}
+
+/// Parses the response to a yield. Returns the holder that was asked, if there was one.
+pub(super) fn parse_yield(response: &Response) -> Result<Option<Entry>, CommandError> {
+    if is_outdated(response) {
+        return Err(CommandError::NotApplied(Cause::Outdated));
+    }
+    if read::problem(Mode::Cp, &response.body).is_ok_and(|it| it.code == Code::NotFound) {
+        return Ok(None);
+    }
+    let parse_entry = |body: &[u8]| serde_json::from_slice::<EntryBody>(body)?.entry(Mode::Cp);
+    Ok(parse_write(Mode::Cp, response, parse_entry)?.value.ok())
+}
+
+/// The registry's decision on the request for a permit.
+#[derive(Debug)]
+pub(crate) enum PermitOutcome {
+    /// The holder has the semaphore's name too if its limit is 1.
+    Granted {
+        place: Entry,
+        name: Option<Entry>,
+    },
+    Queued {
+        place: Entry,
+        ahead: u64,
+    },
+    Rejected(Rejection),
+}
+
+/// Parses the response to the request for a permit.
+pub(super) fn parse_permit(response: &Response) -> Result<Reply<PermitOutcome>, CommandError> {
+    if is_outdated(response) {
+        return Err(CommandError::NotApplied(Cause::Outdated));
+    }
+
+    let parse_grant = |body: &[u8]| {
+        let PermitBody { permit: true, place, name, .. } = serde_json::from_slice(body)? else {
+            return Err(DecodeError::Status(response.status));
+        };
+        let name = name.map(|name| name.entry(Mode::Cp)).transpose()?;
+        Ok(PermitOutcome::Granted { place: place.entry(Mode::Cp)?, name })
+    };
+    let Reply { value, revision, provenance } = parse_write(Mode::Cp, response, parse_grant)?;
+    let value = match value {
+        Ok(granted) => granted,
+        Err(Rejection::Queued { current }) => {
+            let ahead = read::problem(Mode::Cp, &response.body).ok().and_then(|it| it.ahead);
+            PermitOutcome::Queued { place: current, ahead: ahead.unwrap_or_default() }
+        }
+        Err(rejection) => PermitOutcome::Rejected(rejection),
+    };
+    Ok(Reply { value, revision, provenance })
 }
 
 /// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].

@@ -162,6 +162,9 @@ impl ServerClient {
             prepared
                 .headers
                 .extend(attempt.header().map(|epoch| (request::EPOCH, epoch.to_string())));
+            if lease.is_expired() {
+                prepared.blame_expiry();
+            }
             let response = self.exchange_call(call, prepared, &options).await;
 
             let table_epoch = response.as_ref().ok().and_then(response::higher_epoch);
@@ -186,12 +189,24 @@ impl ServerClient {
         prepared: PreparedRequest,
         options: &CallOptions,
     ) -> Result<Response, CommandError> {
-        match (call.batchable, call.token) {
+        let response = match (call.batchable, call.token) {
             (Some(batchable), None) => {
-                self.batches.exchange(self, batchable, prepared, options).await
+                self.batches.exchange(self, batchable, prepared, options).await?
             }
-            (_, token) => self.exchange(prepared, token, options).await,
+            (_, token) => self.exchange(prepared, token, options).await?,
+        };
+
+        if let Some(stream) = &response.stream
+            && let Some(body) = &mut *stream.lock()
+        {
+            body.server = self.url().to_owned();
         }
+        if options.explains_overload
+            && let Some(advice) = response::overload_advice(&response)
+        {
+            return Err(CommandError::NotApplied(Cause::Overloaded(advice)));
+        }
+        Ok(response)
     }
 
     /// Checks that the server responds. Concurrent probes share their requests, so that a burst of

@@ -147,8 +147,9 @@ impl Watch {
         self
     }
 
-    /// Keeps trying for this long if the servers reject the watch after it has been open.
-    pub(crate) fn with_grace(mut self, grace: Duration) -> Self {
+    /// Keeps trying for this long if the servers reject the watch after it has been open, for
+    /// example because its access token is renewed late.
+    pub fn with_grace(mut self, grace: Duration) -> Self {
         self.stream.grace = grace;
         self
     }

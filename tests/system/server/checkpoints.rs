@@ -3,15 +3,18 @@
 //! Each test also runs against a server that ignores the protection, to show that the abandoned
 //! write does arrive.
 
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Error, Guard};
 use serde_json::json;
-use test_support::nodes::{Nodes, http};
+use test_support::nodes::{Nodes, http, quorate_path};
 use test_support::until;
 
 use super::cli::expect;
 use crate::agent::relay::{Relay, RelayFault};
+use crate::holders::link::{Hold, Link};
+use crate::lock::lock;
 
 /// The exit code of a command whose outcome is unknown.
 const UNKNOWN: i32 = 2;
@@ -69,4 +72,38 @@ fn c6_the_command_line_conditions_a_guarded_write_on_the_revision() {
         save(port, 2, 0);
         expect_step_after_late_write(&nodes, &relay, step);
     }
+}
+
+#[test]
+fn c6_commands_under_a_lock_order_their_guarded_writes_by_its_epoch() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let link = Link::to(port);
+    let get = |path: &str| http(port, "GET", &format!("/v1/cp/{path}"), "").unwrap().json();
+    let mut holder = lock(&[port], &["job"], "cat").stdin(Stdio::piped()).spawn().unwrap();
+    until("the lock is held", || get("names/job")["token"].is_string());
+    let token = get("names/job")["token"].as_str().unwrap().to_owned();
+
+    // A member has no revision to depend on, so without the lock's variable the late write stays.
+    for (variable, stays) in [(token.as_str(), "later"), ("", "late-write")] {
+        let save = |port: u16, step: &str| {
+            let mut command = Command::new(quorate_path());
+            command.args(["join", "g", "m", "--mode=cp", "--timeout-ms=1000"]);
+            command.args(["--meta", &json!({ "step": step }).to_string()]);
+            command.args([format!("--guard=job={token}"), format!("--endpoints=127.0.0.1:{port}")]);
+            command.env("QUORATE_FENCING_TOKEN", variable).output().unwrap().status.code()
+        };
+
+        link.hold_writes(vec!["late-write".to_owned()]);
+        assert_eq!(save(link.port, "late-write"), Some(UNKNOWN));
+        assert_eq!(save(port, "later"), Some(0));
+        link.hold(Hold::Nothing);
+        std::thread::sleep(Duration::from_millis(300));
+        until(stays, || get("groups/g/members/m")["meta"]["step"] == stays);
+    }
+
+    // The lock adopts the higher epoch, by which the history recognises it.
+    drop(holder.stdin.take());
+    assert!(holder.wait().unwrap().success());
+    assert_eq!(get("names/job/history")["past"][0]["cause"], "release");
 }

@@ -480,3 +480,32 @@ fn bash_completes_the_values_of_flags_and_offers_files_only_for_paths() {
         assert_eq!(stdout(&bash.output().unwrap()).trim(), offered, "{typed}");
     }
 }
+
+#[test]
+fn large_metadata_needs_the_flag_that_the_error_names() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let meta = format!(r#"{{"text":"{}"}}"#, "x".repeat(20_000));
+    let args = ["register", "a", "--owner", "o", "--meta", &meta];
+    expect(port, &args, 64, "add --large-meta");
+    expect(port, &[&args[..], &["--large-meta"]].concat(), 0, "fencing token");
+    expect(port, &["whereis", "a"], 0, &meta);
+}
+
+#[test]
+fn an_overloaded_server_has_responded_and_its_advice_is_printed() {
+    use std::io::{Read, Write};
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        let problem = r#"{"title":"","status":429,"code":"overloaded","detail":"read in pages",
+            "outcome":"not_applied","retryable":true}"#;
+        for mut socket in listener.incoming().flatten() {
+            let _ = socket.read(&mut [0; 1024]);
+            let _ = write!(socket, "HTTP/1.0 429 \r\n\r\n{problem}");
+        }
+    });
+    let message = format!("rejected: http://127.0.0.1:{port}: 429 overloaded: read in pages");
+    expect(port, &["names", "--mode=cp", "--timeout-ms=500"], 3, &message);
+}

@@ -26,6 +26,9 @@ fn commands_without_a_lease_see_the_same_registry_as_curl() {
     expect(port, &["join", "room", "bob"], 0, "mode: ap");
     assert_eq!(status("/v1/ap/groups/room/members/bob"), 200);
 
+    let metrics = http(port, "GET", "/metrics", "").unwrap().body;
+    assert!(!metrics.contains(r#"status="400""#), "the request for the mode was malformed");
+
     // A lock in `ap` would find this name taken.
     expect(port, &["lock", "x", "--no-wait", "--", "true"], 0, "");
     let mut holder = spawn(port, &["register", "held", "--owner", "carol", "--ttl", "10s"]);

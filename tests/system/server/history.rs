@@ -10,10 +10,10 @@ use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 use test_support::until;
 
 /// A server with the credentials `admin`, `team`, which may write `team/`, and `other`.
-struct Server(Nodes);
+pub struct Server(pub Nodes);
 
 impl Server {
-    fn start() -> Self {
+    pub fn start() -> Self {
         let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
         let mut lines = Vec::new();
         for name in ["admin", "team", "other"] {
@@ -34,7 +34,7 @@ impl Server {
         Self(nodes)
     }
 
-    fn command(&self, credential: &str, args: &str) -> Command {
+    pub fn command(&self, credential: &str, args: &str) -> Command {
         let mut command = Command::new(quorate_path());
         command.args(args.split(' ')).current_dir(self.0.dir.path());
         command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", self.0.http_port(0)));
@@ -42,7 +42,7 @@ impl Server {
         command
     }
 
-    fn run(&self, credential: &str, args: &str) -> Output {
+    pub fn run(&self, credential: &str, args: &str) -> Output {
         self.command(credential, args).output().unwrap()
     }
 
@@ -52,14 +52,20 @@ impl Server {
 
     /// Starts a holder, and waits until it has the lock.
     fn hold(&self, owner: &str) -> Child {
-        let args = format!("lock team/job --owner {owner} --ttl 3s -- sleep 60");
-        let holder = self.command("team", &args).spawn().unwrap();
-        until("the lock is held", || self.history()["current"]["owner"] == owner);
+        let args = format!("lock team/job --owner {owner} --ttl 3s --timeout-ms 20000 -- sh -c");
+        let script =
+            format!("trap 'touch {owner}.stopped; exit' TERM; touch {owner}; sleep 60 & wait");
+        let holder = self.command("team", &args).arg(script).spawn().unwrap();
+        until("the lock is held", || self.has_file(owner));
         holder
+    }
+
+    pub fn has_file(&self, name: &str) -> bool {
+        self.0.dir.path().join(name).exists()
     }
 }
 
-fn signal(process: &Child, name: &str) {
+pub fn signal(process: &Child, name: &str) {
     assert!(
         Command::new("kill").args([name, &process.id().to_string()]).status().unwrap().success()
     );
@@ -79,10 +85,22 @@ fn c23_a_history_tells_expiries_from_a_release_and_an_intervention() {
         holders.push(server.hold(owner));
         signal(holders.last().unwrap(), name);
     }
+
+    // The lease survives this outage, and its holder revokes it afterwards.
+    holders.push(server.hold("cut-off"));
+    server.0.kill(0);
+    until("the command is stopped", || server.has_file("cut-off.stopped"));
+    server.0.restart(0);
+    server.0.wait_ready(0);
+
+    holders.push(server.hold("yielded"));
+    assert!(server.run("admin", "yield team/job").status.success());
+
     holders.push(server.hold("deleted"));
     let late = stderr(&server.run("team", &checkpoint));
     assert!(late.contains("guard_failed: team/job is owned by deleted"), "{late}");
-    assert!(server.run("admin", "unregister team/job").status.success());
+    let deleted = server.run("admin", "unregister team/job");
+    assert!(deleted.status.success() && stderr(&deleted).contains("`quorate yield team/job`"));
 
     signal(&paused, "-CONT");
     for holder in holders.iter_mut().chain([&mut paused]) {
@@ -95,11 +113,13 @@ fn c23_a_history_tells_expiries_from_a_release_and_an_intervention() {
         ("paused", "expiry: its lease was not renewed"),
         ("stopped", "release by team"),
         ("killed", "expiry: its lease was not renewed"),
+        ("cut-off", "expiry: "),
+        ("yielded", "intervention by admin: it yielded"),
         ("deleted", "intervention by admin: it was deleted"),
     ];
     assert_eq!(rows.len(), expected.len(), "{printed}");
     for (row, (owner, end)) in rows.iter().zip(expected) {
-        assert!(row.starts_with(owner) && row.ends_with(end), "{printed}");
+        assert!(row.starts_with(owner) && row.contains(end), "{printed}");
     }
 
     // The history survives a restart from the log, and one from a snapshot.

@@ -248,7 +248,11 @@ fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
     for (args, code, message) in [
         (&["--limit", "2", "--no-wait"][..], 1, "5 ahead in the queue"),
         (&["--limit", "2", "--wait-timeout", "2s"], 1, "gave up waiting for jobs"),
-        (&["--limit", "9", "--no-wait"], 1, "the smaller limit 2"),
+        (
+            &["--limit", "9", "--no-wait"],
+            1,
+            "5 ahead in the queue, one of which has a smaller limit",
+        ),
         (&["--limit", "0"], 64, "at least 1"),
         (&["--limit", "2", "--mode", "ap"], 64, "use the mode cp"),
         (&[], 64, "add --limit 2"),

@@ -89,3 +89,4 @@ mod tenants;
 mod unsure;
 mod unsure_servers;
 mod whole_reads;
+mod yields;

@@ -1,16 +1,17 @@
 //! Access tokens that are revoked or changed while they are in use.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_api::Permissions;
-use quorate_client::{Client, PermitLoss, Semaphore};
+use quorate_client::{Client, Election, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
-use test_support::nodes::Nodes;
+use test_support::nodes::{Nodes, quorate_path};
 use test_support::stream::Stream;
 use test_support::{raw, temporary, until};
 
@@ -214,4 +215,60 @@ async fn h9_a_local_copy_is_not_current_without_a_valid_token_and_continues_with
     client.register("job", "alice").send().await.unwrap();
     assert_eq!(copy.changed().await.unwrap().len(), 1);
     until("the copy is current", || copy.is_current());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_whose_permission_is_withdrawn_fails_and_leaves_its_queue() {
+    let boss = support::Credential::new("boss", &[], &["job"]);
+    let worker = support::Credential::new("worker", &[], &["job"]);
+    let node = Guarded::start(&[&boss.line, &worker.line]);
+    let [of_boss, of_worker] = [&boss, &worker].map(|it| {
+        Client::builder().endpoints([node.addr.to_string()]).credential(&it.token).build().unwrap()
+    });
+    let hour = Duration::from_hours(1);
+    let _held = Election::new(&of_boss, "job", "boss").unwrap().try_now().await.unwrap();
+    let wait_for_waiters = async |count| {
+        while of_boss.describe("job").await.unwrap().waiter_count != count {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+
+    let election = Election::new(&of_worker, "job", "candidate").unwrap().ttl(hour);
+    let semaphore = Semaphore::new(&of_worker, "job", "waiter", 1).unwrap().ttl(hour);
+    let narrow = async {
+        wait_for_waiters(2).await;
+        node.rewrite(&[&boss.line, &worker.line.replace(r#"["job"]"#, r#"["other"]"#)]);
+    };
+    let script = async {
+        let (campaign, permit, ()) = tokio::join!(election.campaign(), semaphore.acquire(), narrow);
+        assert!(campaign.is_err() && permit.is_err());
+        wait_for_waiters(0).await;
+    };
+    tokio::time::timeout(Duration::from_secs(60), script).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn h9_the_command_watch_survives_the_late_renewal_of_its_access_token() {
+    let [old, new] = ["reader", "reader"].map(|name| credential(name, &[""], true));
+    let node = Guarded::start(&[&old.line]);
+    let file = node.file.with_file_name("token");
+    let install = |it: &Credential| fs::write(&file, &it.bearer["Bearer ".len()..]).unwrap();
+    install(&old);
+    node.call(&old, "PUT", "/v1/cp/names/first", r#"{"owner":"a"}"#).await;
+
+    let mut command = Command::new(quorate_path());
+    command.args(["watch", "--initial", "--count=2", "--mode=cp"]);
+    command.arg(format!("--endpoints={}", node.addr)).arg("--credential-file").arg(&file);
+    let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().contains("first"));
+
+    node.rewrite(&[&new.line]);
+    while node.call(&new, "PUT", "/v1/cp/names/second", r#"{"owner":"a"}"#).await.status == 401 {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    install(&new);
+    assert!(lines.next().expect("the watch has exited").contains("second"));
+    assert!(watch.wait().unwrap().success());
 }

@@ -125,7 +125,7 @@ async fn c25_a_cut_off_list_and_the_first_page_of_an_old_server_are_errors() {
     let rows =
         "Content-Type: text/tab-separated-values; charset=utf-8\r\n\r\nn\ta\to\t1\t\t\t1\t1\t{}\n";
     let page = "\r\n{\"names\":[],\"next\":\"a\",\"revision\":\"1\"}";
-    let cut_off = Cause::InvalidResponse("the list was cut off".to_owned());
+    let cut_off = Cause::CutOff(Cause::InvalidResponse("the list was cut off".to_owned()).into());
     for (rest, expected) in [(rows, cut_off), (page, Cause::Outdated)] {
         // Like a proxy that speaks HTTP/1.0, the server ends its response by disconnecting.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -136,7 +136,9 @@ async fn c25_a_cut_off_list_and_the_first_page_of_an_old_server_are_errors() {
                 let _ = write!(socket, "HTTP/1.0 200 OK\r\nQuorate-Revision: 1\r\n{rest}");
             }
         });
-        assert_eq!(client(port).all_names("").await.unwrap_err().cause(), Some(&expected));
+        let error = client(port).all_names("").await.unwrap_err();
+        assert_eq!(error.cause(), Some(&expected));
+        assert!(error.to_string().contains(&format!("127.0.0.1:{port}")), "{error}");
     }
 }
 

@@ -1,5 +1,7 @@
 //! Workers that share a lock, a semaphore, a pool of shards and a value through the real Rust
 //! client, while workers and servers are killed, paused and partitioned (protocol C21, H5, H6).
+//!
+//! Half of the workers decide for themselves when they have a permit, as clients of 0.7.0 do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -8,11 +10,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Election, Error, HeldEntry, Permit, RecipeError, Semaphore, Shard, Shards,
+    Client, Election, Entry, Error, Group, HeldEntry, Meta, RecipeError, Semaphore, Shard, Shards,
     SharedConfig, Token,
 };
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::faults::{DRIFT_PPM_MAX, disturb, repair};
@@ -44,6 +47,9 @@ struct UpdateLog {
     updates: Vec<usize>,
 }
 
+/// A function that owns what a worker holds, and tells whether the worker may rely on it.
+pub type HeldCheck = dyn Fn() -> bool + Send + Sync;
+
 /// The state of all workers. Each weak reference expires with the task that holds the resource.
 #[derive(Default)]
 struct Observed {
@@ -52,7 +58,7 @@ struct Observed {
     /// The workers that have held the lock, in order.
     lock_turns: Vec<usize>,
     /// Each permit with the limit of its holder.
-    permits: Vec<(usize, Weak<Permit>)>,
+    permits: Vec<(usize, Weak<HeldCheck>)>,
     permits_by_worker: [usize; WORKERS],
     shards: Vec<(usize, Weak<Shard>)>,
     /// The number of shards that each worker was started with.
@@ -75,9 +81,8 @@ impl Observed {
             return Err("two workers hold the lock".to_owned());
         }
 
-        let is_used = |permit: Arc<Permit>| {
-            permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit)
-        };
+        let is_used =
+            |is_held: Arc<HeldCheck>| is_held() || self.bug == Some(InjectedBug::NeverChecksPermit);
         let used = self.permits.iter().filter(|(_, permit)| permit.upgrade().is_some_and(is_used));
         let limits = Vec::from_iter(used.map(|(limit, _)| *limit));
         let holders = limits.len();
@@ -129,6 +134,32 @@ async fn hold_lock(client: Client, worker: usize, observed: Shared, mut random: 
     }
 }
 
+/// Follows the recipe of 0.7.0, in which the place and the name have a lease each. Returns `None`
+/// after any failure.
+async fn acquire_by_hand(client: &Client, limit: usize, id: u64) -> Option<Arc<HeldCheck>> {
+    let meta = Meta::encode(&json!({ "limit": limit })).unwrap();
+    let queue = Group::new(client, "slots/waiters").unwrap();
+    let place = queue.join_once(format!("old/{id:016x}"), &meta, TTL).await.ok()?.release_on_drop();
+    loop {
+        let members = queue.members().await.ok()?;
+        members.iter().find(|member| member.token == place.token())?;
+        let up_to_own = members.iter().filter(|member| member.token <= place.token());
+        let limit_of = |member: &Entry| member.meta.decode::<Value>().unwrap()["limit"].as_u64();
+        let limits = Vec::from_iter(up_to_own.filter_map(limit_of));
+
+        let is_admitted = limits.iter().all(|limit| limits.len() as u64 <= *limit);
+        if is_admitted && limit == 1 {
+            let election = Election::new(client, "slots", "old").unwrap().ttl(TTL).meta(meta);
+            let name = election.campaign().await.unwrap().release_on_drop();
+            return Some(Arc::new(move || place.is_held() && name.is_held()));
+        }
+        if is_admitted && client.whereis("slots").await.ok()?.is_none() {
+            return Some(Arc::new(move || place.is_held()));
+        }
+        sleep(2 * WORK_STEP).await;
+    }
+}
+
 async fn hold_permits(
     client: Client,
     worker: usize,
@@ -140,8 +171,17 @@ async fn hold_permits(
     loop {
         // Some waiters are cancelled, at any point of their wait.
         let wait_max = TTL.mul_f64(random.random_range(0.0..2.0_f64).powi(3));
-        let Ok(permit) = timeout(wait_max, semaphore.acquire()).await else { continue };
-        let permit = Arc::new(permit.unwrap());
+        let acquiring = async {
+            if worker >= WORKERS / 2 {
+                return acquire_by_hand(&client, limit, random.random()).await;
+            }
+            let permit = semaphore.acquire().await.unwrap();
+            Some(Arc::new(move || permit.is_held()) as Arc<HeldCheck>)
+        };
+        let Ok(Some(permit)) = timeout(wait_max, acquiring).await else {
+            sleep(WORK_STEP).await;
+            continue;
+        };
         lock(&observed).permits.push((limit, Arc::downgrade(&permit)));
         lock(&observed).permits_by_worker[worker] += 1;
         sleep(TTL.mul_f64(random.random_range(0.0..1.0))).await;

@@ -95,7 +95,7 @@ impl PoolWorker<'_> {
         let workers = Group::new(&self.pool.client, &self.pool.group)?;
         let meta = PoolMeta::encode(self.pool.count, Some(state));
         loop {
-            match workers.join(self.member.as_str(), &meta, self.pool.ttl).await {
+            match workers.try_join(self.member.as_str(), &meta, self.pool.ttl).await {
                 Err(error) if may_retry(&error) => {
                     tracing::warn!(%error, "cannot join the pool yet; retrying")
                 }

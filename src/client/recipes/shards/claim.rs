@@ -161,17 +161,24 @@ impl Claim {
         worker.history().on_start(index, Instant::now());
         task.spawn(while_holding(name.clone(), handler(shard.clone())));
 
-        // A lost shard gets no grace period, because another worker may own it at any time.
+        // A lost shard gets no grace period, because another worker may own it at any time. After
+        // a yield, that time comes only with the lease's deadline.
+        let deadline = async {
+            let loss = name.lost().await;
+            self.stop();
+            if loss.is_yield() {
+                tracing::info!(index, "this worker was asked to yield a shard");
+                sleep(name.remaining()).await;
+            }
+            loss
+        };
         let grace_period = async {
             shard.stopping().await;
             sleep(worker.pool.grace).await;
         };
         tokio::select! {
             biased;
-            loss = name.lost() => {
-                tracing::warn!(index, %loss, "a shard was lost");
-                self.stop();
-            }
+            loss = deadline => tracing::warn!(index, %loss, "a shard was lost"),
             result = task.join_next() => if shard.is_active() {
                 tracing::warn!(index, ?result, "a handler has exited early; releasing its shard");
                 worker.history().on_failure(index, Instant::now());
@@ -230,13 +237,13 @@ impl Shard {
     /// Returns whether the handler should keep working: the shard is held, and is not being handed
     /// over.
     pub fn is_active(&self) -> bool {
-        !self.stop.initialized() && self.is_held()
+        !self.stop.initialized() && self.name.upgrade().is_some_and(|name| name.is_held())
     }
 
     /// Returns whether this worker still owns the shard. This stays true while a handler cleans up
-    /// before a handover.
+    /// before a handover, also after the worker was asked to yield.
     pub fn is_held(&self) -> bool {
-        self.name.upgrade().is_some_and(|name| name.is_held())
+        self.name.upgrade().is_some_and(|name| !name.remaining().is_zero())
     }
 
     /// Waits until the handler should return.

@@ -231,8 +231,8 @@ impl Attempts<'_> {
         let may_resend = self.may_resend(&failure) && !is_rejected_by_all;
 
         // The cause decides whether a long pause or probes precede the next attempt.
-        let is_overloaded = failure.cause == Cause::Server(FailureReason::Overloaded);
-        self.backoff.is_overloaded = is_overloaded && self.resend != Resend::Promptly;
+        self.backoff.is_overloaded =
+            failure.cause.is_overloaded() && self.resend != Resend::Promptly;
         let is_silent = is_timeout(&failure.cause);
         self.needs_probes = is_silent;
         self.has_timed_out |= is_silent;
@@ -368,6 +368,8 @@ pub(crate) fn is_temporary(cause: &Cause) -> bool {
         | Cause::Lost(_)
         | Cause::TimedOut
         | Cause::InvalidResponse(_)
+        | Cause::CutOff(_)
+        | Cause::Overloaded(_)
         | Cause::Server(_) => true,
         Cause::Outdated => false,
         Cause::Rejected { code, .. } => match code.row().kind {

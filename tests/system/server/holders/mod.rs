@@ -1,12 +1,12 @@
 //! One table of scenarios, which every client has to pass alike.
 //!
-//! - this file: the rows, in six sections
+//! - this file: the rows, in seven sections
 //! - [`driver`]: runs the cells, and prints their times side by side
 //! - [`programs`], [`program`]: the columns, which are one small program for each language
 //! - [`run`]: a cluster with its programs, and the faults of its servers
 //! - [`work`]: the file in which the programs record their work, and the rules for that file
 //! - [`elections`], [`recipes`], [`deploys`], [`outages`], [`silence`], [`groups`],
-//!   [`late_writes`]: the scripts
+//!   [`late_writes`], [`yields`]: the scripts
 //! - [`link`]: a proxy that holds back writes
 //!
 //! docs/internals/testing.md explains how to select rows and columns.
@@ -16,7 +16,7 @@ mod driver;
 mod elections;
 mod groups;
 mod late_writes;
-mod link;
+pub mod link;
 mod outages;
 mod program;
 pub mod programs;
@@ -24,6 +24,7 @@ mod recipes;
 mod run;
 mod silence;
 mod work;
+mod yields;
 
 use quorate_client::Mode::{self, Ap, Cp};
 
@@ -57,8 +58,10 @@ fn holders_exclude_each_other_under_faults() {
     let mut rows = vec![
         Row::new(Election, "all faults", &with_go(LANGUAGES_AND_CLI), elections::all_faults)
             .on(Mixed),
-        Row::new(Semaphore, "all faults", LANGUAGES_AND_CLI, recipes::shared_permits).on(Mixed),
-        Row::new(Shards, "a fifth worker, all faults", LANGUAGES, recipes::shared_pool).on(Mixed),
+        Row::new(Semaphore, "all faults", &with_go(LANGUAGES_AND_CLI), recipes::shared_permits)
+            .on(Mixed),
+        Row::new(Shards, "a fifth worker, all faults", &with_go(LANGUAGES), recipes::shared_pool)
+            .on(Mixed),
         Row::new(Shards, "needless moves are detected", &[Rust], recipes::needless_moves),
     ];
 
@@ -82,7 +85,7 @@ fn holders_exclude_each_other_under_faults() {
 #[ignore = "long: four minutes of deploys"]
 fn workers_survive_their_deploys() {
     driver::run(vec![
-        Row::new(Shards, "a crash loop", LIBRARIES, deploys::crash_loop),
+        Row::new(Shards, "a crash loop", &with_go(LIBRARIES), deploys::crash_loop),
         Row::new(
             Shards,
             "moves in a crash loop are detected",
@@ -90,13 +93,24 @@ fn workers_survive_their_deploys() {
             deploys::hasty_crash_loop,
         )
         .failing_with("healthy workers have given up shards"),
-        Row::new(Shards, "failing handlers", LIBRARIES, deploys::failing_handlers),
-        Row::new(Shards, "hanging handlers", LIBRARIES, deploys::hanging_handlers),
-        Row::new(Shards, "a new count", LIBRARIES, deploys::new_count),
-        Row::new(Shards, "a rollback", LIBRARIES, deploys::rollback),
+        Row::new(Shards, "failing handlers", &with_go(LIBRARIES), deploys::failing_handlers),
+        Row::new(Shards, "hanging handlers", &with_go(LIBRARIES), deploys::hanging_handlers),
+        Row::new(Shards, "a new count", &with_go(LIBRARIES), deploys::new_count),
+        Row::new(Shards, "a rollback", &with_go(LIBRARIES), deploys::rollback),
         Row::new(Shards, "a new count in another language", LANGUAGES, deploys::mixed_counts)
             .on(Mixed),
-        Row::new(Semaphore, "a new limit", LIBRARIES_AND_CLI, deploys::new_limit),
+        Row::new(Semaphore, "a new limit", &with_go(LIBRARIES_AND_CLI), deploys::new_limit),
+    ]);
+}
+
+#[test]
+#[ignore = "long: two minutes of yields"]
+fn holders_yield_and_campaign_again() {
+    driver::run(vec![
+        Row::new(Election, "yields", &with_go(LIBRARIES_AND_CLI), yields::healthy),
+        Row::new(Semaphore, "yields", &with_go(LIBRARIES_AND_CLI), yields::healthy),
+        Row::new(Shards, "yields", &with_go(LIBRARIES), yields::healthy),
+        Row::new(Shards, "a hanging handler yields", &with_go(LIBRARIES), yields::hanging),
     ]);
 }
 
@@ -108,8 +122,8 @@ fn holders_work_again_after_outages() {
     for (mode, role, columns) in [
         (Cp, Election, &with_go(LIBRARIES_AND_CLI)[..]),
         (Ap, Election, LIBRARIES_AND_CLI),
-        (Cp, Semaphore, LIBRARIES_AND_CLI),
-        (Cp, Shards, LIBRARIES),
+        (Cp, Semaphore, &with_go(LIBRARIES_AND_CLI)),
+        (Cp, Shards, &with_go(LIBRARIES)),
         (Cp, Member, &with_go(members)),
         (Ap, Member, members),
     ] {

@@ -37,7 +37,7 @@ pub enum Program {
     Python,
     Asyncio,
     Elixir,
-    /// The Go client has no semaphore or shards, and holds entries only in `cp`.
+    /// The Go client holds entries only in `cp`.
     Go,
     /// `quorate lock`, `quorate run` or `quorate members`, depending on the role.
     Cli,

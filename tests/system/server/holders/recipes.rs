@@ -1,4 +1,4 @@
-//! Workers in all three languages share a semaphore, or a pool of shards, under faults.
+//! Workers in all four languages share a semaphore, or a pool of shards, under faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,8 +12,7 @@ use super::work::{most_holders, served, spans};
 
 /// The time after which a worker that has joined is certainly ready.
 pub const READY_TIME: Duration = Duration::from_secs(7);
-const FOUR_WORKERS: [Program; 4] =
-    [Program::Python, Program::Rust, Program::Elixir, Program::Python];
+const FOUR_WORKERS: [Program; 4] = [Program::Python, Program::Rust, Program::Elixir, Program::Go];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerFault {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Client, Election, Error, Group, Mode, PermitLoss, RecipeError, Semaphore, Shard, Shards,
-    SharedConfig,
+    Client, Election, Error, Group, Mode, NameLoss, PermitLoss, RecipeError, Semaphore, Shard,
+    Shards, SharedConfig,
 };
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
@@ -218,6 +218,41 @@ fn a_hanging_handler_delays_only_its_shard_or_a_new_count_and_only_for_the_grace
 }
 
 #[test]
+fn c26_a_handler_that_yields_can_save_its_work_and_its_shard_is_claimed_again() {
+    with_client(async |client| {
+        let pool = Pool::default();
+        let _worker = pool.add_worker(&client, 0);
+        pool.state_after(7 * SECOND).await;
+
+        // Yields of all shards are no failure, after which the worker would withdraw.
+        for index in 0..12 {
+            client.ask_to_yield(format!("pool/shards/{index}"), None, false).await.unwrap();
+        }
+        assert_eq!(pool.state_after(5 * SECOND).await, ([12, 0, 0, 0, 0], 12));
+        let description = client.describe("pool").await.unwrap();
+        assert!(description.workers[0].meta.get().contains("ready"), "{description:?}");
+    });
+}
+
+#[test]
+fn c26_a_yield_moves_the_members_of_a_membership_lease_but_not_its_names() {
+    with_client(async |client| {
+        let lease = client.membership_lease(10 * SECOND).await.unwrap();
+        let first = lease.id();
+        lease.join("web", "a", "{}").await.unwrap();
+        lease.register("job", "a", "{}").await.unwrap();
+        client.ask_to_yield("job", None, false).await.unwrap();
+
+        assert!(matches!(lease.next_loss().await, NameLoss::Yielded { .. }));
+        sleep(SECOND).await;
+        assert_eq!(client.whereis("job").await.unwrap().unwrap().lease, Some(first));
+        sleep(10 * SECOND).await;
+        assert_eq!(client.whereis("job").await.unwrap(), None);
+        assert_eq!(client.all_members("web").await.unwrap()[0].lease, Some(lease.id()));
+    });
+}
+
+#[test]
 fn workers_that_become_ready_one_after_the_other_move_no_shard() {
     with_client(async |client| {
         let pool = Pool::default();
@@ -364,6 +399,19 @@ fn an_update_whose_response_is_lost_is_applied_once() {
         assert!(matches!(update.await, Err(RecipeError::Client(Error::Unknown(_)))));
         simulation.set_links([(responses, LinkState::default())]);
         assert_eq!(config.get().await.unwrap(), Some(json!({ "count": 1 })));
+    });
+}
+
+#[test]
+fn in_cp_a_member_starts_during_an_outage() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        let group = Group::new(&nodes.client_of(&[nodes.url(1)], Mode::Cp), "web").unwrap();
+        nodes.kill(1);
+        let _member = group.join("a", "{}", 10 * SECOND).await.unwrap();
+        nodes.start(1);
+        until("it has joined", async || group.members().await.is_ok_and(|all| all.len() == 1))
+            .await;
     });
 }
 

@@ -37,11 +37,14 @@ fn h2_a_membership_without_a_lease_or_with_the_own_lease_is_not_a_twin() {
 }
 
 #[test]
-fn h2_a_first_join_continues_in_the_background_only_during_an_outage_of_ap() {
+fn h2_a_first_join_continues_in_the_background_only_during_an_outage() {
     with_one_node(async |nodes, test| {
-        for (mode, handling, continues) in
-            [(Mode::Ap, Reset, true), (Mode::Ap, Reject, false), (Mode::Cp, Reset, false)]
-        {
+        for (mode, handling, continues) in [
+            (Mode::Ap, Reset, true),
+            (Mode::Ap, Reject, false),
+            (Mode::Cp, Reset, true),
+            (Mode::Cp, Reject, false),
+        ] {
             let (network, client) = Interceptor::start(nodes, test, mode, 1);
             network.set_rule(move |_| handling);
             let joined = Group::new(&client, "web").unwrap().join("a", "{}", LONG_TTL).await;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 
-use quorate_api::{Mode, Page};
-use quorate_client::{Client, Semaphore, Shard, Shards};
+use quorate_api::{EndKind, Mode, Page, PastReason};
+use quorate_client::{Cause, Client, Election, RecipeError, Semaphore, Shard, Shards};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::interceptor::Handling::{Delay, Ignore, Reject};
+use super::interceptor::Handling::{Delay, Ignore, NoSuchRoute, Reject};
 use super::interceptor::{Interceptor, Request};
 use super::{SECOND, with_one_node};
 
@@ -29,7 +29,7 @@ fn h5_a_view_without_the_waiters_own_join_grants_no_permit() {
         let waiter = tokio::spawn(async move { semaphore.acquire().await.unwrap() });
         sleep(SECOND / 2).await;
 
-        // The waiter sees an empty queue before a keep-alive reports that it was removed.
+        // Nobody is ahead of the waiter any longer, but it has no place either.
         let members = client.all_members("slots/waiters").await.unwrap();
         let removed = members.iter().max_by_key(|member| member.token).unwrap();
         client.leave("slots/waiters", removed.holder_text(), None).await.unwrap();
@@ -39,16 +39,78 @@ fn h5_a_view_without_the_waiters_own_join_grants_no_permit() {
 }
 
 #[test]
-fn h5_a_free_permit_takes_two_round_trips_and_one_more_for_the_name() {
-    for (limit, round_trips) in [(2, 2), (1, 3)] {
+fn h5_a_free_permit_takes_two_round_trips() {
+    for limit in [1, 2] {
         with_one_node(async |nodes, test| {
             let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
             network.set_rule(|_| Delay(500));
             let began = Instant::now();
             let _permit = semaphore(&client, limit).acquire().await.unwrap();
-            assert_eq!(began.elapsed().as_millis() / 500, round_trips);
+            assert_eq!(began.elapsed().as_millis() / 500, 2);
         });
     }
+}
+
+#[test]
+fn h5_a_waiter_only_repeats_its_request_and_keeps_its_place_through_failures() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+        let others = semaphore(&nodes.client_of(&[nodes.url(1)], Mode::Cp), 2);
+        let holders = [others.acquire().await.unwrap(), others.acquire().await.unwrap()];
+
+        // The response to the first request is lost.
+        network.disturb(Delay(60_000), |request| request.is("PUT", "/semaphores/"));
+        let own = semaphore(&client, 2);
+        let waiter = tokio::spawn(async move { own.acquire().await.unwrap() });
+        sleep(SECOND).await;
+        let places = client.all_members("slots/waiters").await.unwrap();
+        sleep(4 * SECOND).await;
+        network.heal();
+        sleep(4 * SECOND).await;
+
+        network.take_requests();
+        sleep(10 * SECOND).await;
+        for request in network.take_requests() {
+            assert!(request.is_keep_alive() || request.is("PUT", "&token="), "{request:?}");
+        }
+        drop(holders);
+        let permit = timeout(SECOND, waiter).await.unwrap().unwrap();
+        assert_eq!(places.iter().map(|place| place.token).max(), Some(permit.token()));
+    });
+}
+
+#[test]
+fn h5_a_watch_that_lags_behind_the_permit_shows_no_plain_lock() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+        let direct = nodes.client_of(&[nodes.url(1)], Mode::Cp);
+        let earlier = semaphore(&direct, 1).acquire().await.unwrap();
+
+        // The watch begins with the earlier holder's name, which is released before the request.
+        network.set_rule(|request| if is_watch(request) { Delay(900) } else { Delay(400) });
+        let later = semaphore(&client, 2);
+        let release = async {
+            sleep(SECOND / 5).await;
+            earlier.release().await.unwrap();
+        };
+        let (permit, ()) = tokio::join!(later.acquire(), release);
+        let permit = permit.unwrap();
+        assert!(timeout(5 * SECOND, permit.lost()).await.is_err());
+        assert_eq!(network.take_requests().iter().filter(|it| it.method == "PUT").count(), 1);
+    });
+}
+
+#[test]
+fn h5_a_semaphore_needs_new_servers_and_a_plain_lock_does_not() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+        network.disturb(NoSuchRoute, |request| request.is("PUT", "/semaphores/"));
+        let Err(RecipeError::Client(error)) = semaphore(&client, 1).acquire().await else {
+            panic!("it has not failed")
+        };
+        assert_eq!(error.cause(), Some(&Cause::Outdated));
+        let _held = Election::new(&client, "slots", "plain").unwrap().campaign().await.unwrap();
+    });
 }
 
 #[test]
@@ -63,20 +125,46 @@ fn h5_a_member_without_a_valid_limit_admits_nobody_beside_it() {
 }
 
 #[test]
-fn h5_a_permit_ends_with_the_earliest_deadline_of_its_entries() {
+fn h5_a_permit_ends_with_the_deadline_of_its_lease() {
     for limit in [1, 2] {
         with_one_node(async |nodes, test| {
             let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
             let permit = semaphore(&client, limit).acquire().await.unwrap();
-
-            // With a limit of 1, the permit also has a name, whose lease stays alive.
-            let place = client.all_members("slots/waiters").await.unwrap().remove(0);
-            let keep_place = format!("{}/keepalive", place.lease.unwrap());
-            network.disturb(Ignore, move |request| request.is("POST", &keep_place));
+            network.disturb(Ignore, Request::is_keep_alive);
             sleep(8 * SECOND).await;
             assert!(permit.is_held() && permit.remaining() < SECOND);
             timeout(SECOND, permit.lost()).await.unwrap();
             assert!(!permit.is_held());
+        });
+    }
+}
+
+#[test]
+fn c23_only_a_release_that_begins_after_the_deadline_is_an_expiry() {
+    for (after_ms, resigns, expected) in [
+        (8_500, true, EndKind::Release),
+        (9_200, true, EndKind::Expiry),
+        (9_200, false, EndKind::Expiry),
+    ] {
+        with_one_node(async |nodes, test| {
+            let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+            let held = Election::new(&client, "job", "a").unwrap().campaign().await.unwrap();
+
+            // The server renews the lease, but the holder does not learn of that. Its first
+            // attempts to release fail too.
+            network
+                .set_rule(|request| if request.is_keep_alive() { Delay(60_000) } else { Ignore });
+            sleep(SECOND / 1_000 * after_ms).await;
+            if resigns {
+                held.resign().await.unwrap_err();
+            } else {
+                drop(held);
+            }
+            network.heal();
+            sleep(4 * SECOND).await;
+
+            let past = client.history("job").await.unwrap().past.remove(0);
+            assert_eq!((past.cause.kind, past.reason), (expected, PastReason::LeaseRevoked));
         });
     }
 }
