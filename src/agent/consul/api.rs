@@ -18,6 +18,7 @@ use super::coalescing::Coalescer;
 use super::last_reads::LastReads;
 use super::limits::{FairQueue, SharedLimits};
 use super::recent_lock::RecentLock;
+use super::renewals::Renewals;
 use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
 use crate::catalog::{Catalogs, Uncertain};
@@ -41,6 +42,7 @@ pub(crate) struct ConsulApi {
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
     pub(super) recent_lock: RecentLock,
+    pub(super) renewals: Renewals,
     /// The index of this machine's checks before their first change. It differs after a restart.
     pub(super) first_index: u64,
     /// True once a server is known to require access tokens.
@@ -93,6 +95,7 @@ impl ConsulApi {
             limits: SharedLimits::new(&budget),
             coalescer: Coalescer::default(),
             recent_lock: RecentLock::default(),
+            renewals: Renewals::default(),
             first_index: next_index(0),
             servers_need_tokens: AtomicBool::new(false),
             last_reads,
@@ -216,11 +219,6 @@ impl Registry<'_> {
     /// Executes an idempotent command.
     pub async fn execute(&self, action: &Action) -> Result<Outcome, ApiError> {
         Ok(self.call(Call::execute(self.client.mode(), action)).await?.value)
-    }
-
-    /// Executes a command at most once, so that a rejection proves that it was not applied.
-    pub async fn execute_once(&self, action: &Action) -> Result<Outcome, ApiError> {
-        Ok(self.call(Call::execute(self.client.mode(), action).at_most_once()).await?.value)
     }
 }
 

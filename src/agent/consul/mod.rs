@@ -17,7 +17,7 @@
 //! - [`key`], [`writes`], [`txn`]: keys, as names at the servers (protocol G2)
 //! - [`reads`], [`key_reader`], [`lists`]: plain and blocking reads of keys (protocol G3)
 //! - [`last_reads`]: the indexes of their responses
-//! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
+//! - [`session_id`], [`sessions`], [`renewals`]: sessions, as leases (protocol G4)
 
 mod about;
 mod api;
@@ -39,6 +39,7 @@ mod local;
 mod reads;
 mod recent_lock;
 mod register;
+mod renewals;
 mod reports;
 mod request;
 mod response;

@@ -35,7 +35,7 @@ const RANDOM_SHIFT: u32 = LINGER_SHIFT + LOCK_DELAY_BITS;
 const LINGER_MIN: Duration = Duration::from_millis(10);
 
 /// The id of a session. It is displayed as a UUID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SessionId(u128);
 
 /// The settings that a session was created with.

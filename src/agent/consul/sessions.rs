@@ -1,7 +1,10 @@
 //! Consul's sessions, implemented as leases (protocol G4).
 //!
-//! A client creates a session, renews it regularly, and locks keys with it. The agent stores no
-//! session state, and never renews a session on its own.
+//! A client creates a session, renews it regularly, and locks keys with it. The agent never
+//! renews or ends a session on its own, and a session needs no state in the agent.
+//!
+//! A session that was asked to yield looks ended to its client, which can neither renew it nor lock
+//! with it. Its keys stay locked until that client releases them, or the lease expires.
 //!
 //! After a session has ended, Consul blocks its locks for a *lock delay*, so that the old holder
 //! can stop. For a TTL of 10 s and a lock delay of 15 s, without renewals:
@@ -27,6 +30,7 @@ use serde_json::{Map, Value, json};
 
 use super::api::{ConsulApi, Registry};
 use super::duration;
+use super::renewals::Renewed;
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, with_index};
 use super::session_id::{SessionId, SessionSettings};
@@ -45,6 +49,8 @@ const LOCK_DELAY_SECONDS_LIMIT: u64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SessionState {
     Alive,
+    /// The session cannot be renewed, but still has its locks (protocol C26).
+    Yielded,
     /// The lease has ended, or has only the lock delay left.
     Ended,
     /// The lease belongs to another credential, so its remaining time is not visible.
@@ -71,6 +77,7 @@ pub(super) async fn create(
     };
     match outcome {
         Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+            api.renewals.note_success(id);
             Ok(request.json(&json!({ "ID": id.to_string() })))
         }
         other => Err(ApiError::unexpected(&other)),
@@ -95,9 +102,15 @@ pub(super) async fn renew(
 
     let lease = session.lease();
     let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]);
-    match registry.call(keep_alive).await? {
-        Ok(_) => Ok(request.json(&[describe(&api, &session)])),
-        Err(Rejection::LeaseUnknown | Rejection::LeaseExpired) => Err(not_found()),
+    let result = registry.call(keep_alive).await;
+    match result.inspect_err(|_| api.renewals.note_failure(session))? {
+        Ok(_) => {
+            api.renewals.note_success(session);
+            Ok(request.json(&[describe(&api, &session)]))
+        }
+        Err(Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseYielded) => {
+            Err(not_found())
+        }
         Err(Rejection::LeaseForeign) => Err(foreign_session()),
         Err(other) => Err(ApiError::unexpected(&other)),
     }
@@ -110,10 +123,16 @@ pub(super) async fn destroy(
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let action = Action::RevokeLease { lease: parse_id(&id)?.lease(), by: None };
-    match api.registry(&request.token).execute(&action).await? {
+    let session = parse_id(&id)?;
+    let registry = api.registry(&request.token);
+
+    let action = Action::RevokeLease { lease: session.lease(), by: None };
+    let call = Call::execute(api.client.mode(), &action);
+    let call = if is_overdue(&api, &registry, &session).await { call.after_expiry() } else { call };
+    match registry.call(call).await?.value {
         Outcome::Ended(_)
         | Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired) => {
+            api.renewals.forget(session);
             Ok(request.json(&true))
         }
         Outcome::Rejected(Rejection::LeaseForeign) => Err(foreign_session()),
@@ -146,7 +165,7 @@ pub(super) async fn is_alive(
 ) -> Result<bool, ApiError> {
     match fetch_state(registry, session).await? {
         SessionState::Alive => Ok(true),
-        SessionState::Ended => Ok(false),
+        SessionState::Yielded | SessionState::Ended => Ok(false),
         SessionState::Foreign => Err(foreign_session()),
     }
 }
@@ -163,6 +182,27 @@ pub(super) async fn has_lapsed(
     Ok(fetch_state(registry, session).await? == SessionState::Ended)
 }
 
+/// Returns whether a session has gone without a renewal for longer than its TTL. Its client then
+/// only cleans up after a loss, which the history must not call a release (protocol C23).
+pub(super) async fn is_overdue(
+    api: &ConsulApi,
+    registry: &Registry<'_>,
+    session: &SessionId,
+) -> bool {
+    match api.renewals.check(*session) {
+        Renewed::InTime => false,
+        Renewed::Failed => true,
+        // The client may have renewed the session through another agent.
+        Renewed::NotHere => {
+            let settings = session.settings();
+            let Ok(QueryResult::Lease(status)) = fetch_lease(registry, session).await else {
+                return false;
+            };
+            Duration::from_millis(status.expires_in_ms) + settings.ttl < settings.lease_ttl()
+        }
+    }
+}
+
 /// Returns the remaining time of a lease below which its session has lapsed, or `None` if the
 /// session lasts as long as its lease.
 fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
@@ -176,18 +216,29 @@ fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Durat
 }
 
 /// Asks a server about the lease of a session.
+async fn fetch_lease(
+    registry: &Registry<'_>,
+    session: &SessionId,
+) -> Result<QueryResult, ApiError> {
+    // The response also lists the lease's entries, which are not needed here.
+    let query = Query::Lease { lease: session.lease(), page: Page { limit: 1, ..Page::default() } };
+    Ok(registry.query(&query).await?.value)
+}
+
 async fn fetch_state(
     registry: &Registry<'_>,
     session: &SessionId,
 ) -> Result<SessionState, ApiError> {
-    // The response also lists the lease's entries, which are not needed here.
-    let query = Query::Lease { lease: session.lease(), page: Page { limit: 1, ..Page::default() } };
-    match registry.query(&query).await?.value {
+    match fetch_lease(registry, session).await? {
         QueryResult::Lease(status) => {
             let left = Duration::from_millis(status.expires_in_ms);
             let has_lapsed =
                 lapse_threshold(registry, session).is_some_and(|threshold| left < threshold);
-            Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
+            Ok(match status.info.yielded {
+                _ if has_lapsed => SessionState::Ended,
+                true => SessionState::Yielded,
+                false => SessionState::Alive,
+            })
         }
         QueryResult::Rejected(
             Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::NotFound,

@@ -154,7 +154,14 @@ impl KeyWrite {
                 }
             };
 
-            let outcome = registry.with_large_values().execute_once(&action).await?;
+            // The command is sent at most once, so that a rejection proves that it was not applied.
+            let mut call = Call::execute(registry.client.mode(), &action).at_most_once();
+            if let Self::Release { session, .. } = self
+                && sessions::is_overdue(api, registry, session).await
+            {
+                call = call.after_expiry();
+            }
+            let outcome = registry.with_large_values().call(call).await?.value;
             if self.was_applied(&outcome)? {
                 if let (Self::Acquire { .. }, Outcome::Granted { entry, .. }) = (self, &outcome)
                     && current.as_ref().is_none_or(|key| key.lease.is_none())
@@ -180,7 +187,9 @@ impl KeyWrite {
 
             // An acquire has lost its own session. Any other write has used the lease of the key's
             // lock, and can start over now that this lock is gone.
-            Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired) => match self {
+            Outcome::Rejected(
+                Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseYielded,
+            ) => match self {
                 Self::Acquire { session, .. } => Err(invalid_session(session)),
                 Self::Set { .. } | Self::Release { .. } | Self::Delete { .. } => Ok(false),
             },

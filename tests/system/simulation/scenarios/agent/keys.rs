@@ -236,3 +236,79 @@ fn g4_in_cp_a_session_ends_before_its_lock_delay_and_no_new_leader_revives_it() 
         }
     });
 }
+
+#[test]
+fn c26_a_session_that_has_to_yield_keeps_its_lock_until_it_releases_or_expires() {
+    for releases in [true, false] {
+        simulated(async |simulation, test| {
+            let nodes = servers(&simulation, &test, 1).await;
+            let agent = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+            let began = Instant::now();
+            let holder = create_session(&agent, json!({ "TTL": "10s", "LockDelay": "1ms" })).await;
+            let next = create_session(&agent, json!({ "TTL": "1h" })).await;
+            let acquire = |session: &str| format!("/v1/kv/lock?acquire={session}");
+            agent.put(&acquire(&holder), "").await;
+            at_server(&nodes, "POST", "cp/names/lock/yield", Value::Null).await;
+
+            let renewal = agent.send(&format!("PUT /v1/session/renew/{holder}"), "");
+            assert_eq!(renewal.response().await.status, 404);
+            let again = agent.send(&format!("PUT {}", acquire(&holder)), "").response().await;
+            assert!(again.body.contains("invalid session"), "{again:?}");
+            sleep(seconds(5)).await;
+            assert_eq!(agent.get("/v1/kv/lock").await.json()[0]["Session"], holder);
+            assert_eq!(agent.put(&acquire(&next), "").await, "false");
+
+            if releases {
+                assert_eq!(agent.put(&format!("/v1/kv/lock?release={holder}"), "").await, "true");
+            }
+            until("the lock moves", async || agent.put(&acquire(&next), "").await == "true").await;
+            assert_eq!(began.elapsed() < seconds(20), releases);
+            let history = at_server(&nodes, "GET", "cp/names/lock/history", Value::Null).await;
+            assert_eq!(history["past"][0]["cause"], "intervention");
+        });
+    }
+}
+
+#[test]
+fn c23_the_cleanup_of_a_session_that_was_not_renewed_is_an_expiry() {
+    for (renewals, cause) in
+        [("here", "release"), ("elsewhere", "release"), ("none", "expiry"), ("failed", "expiry")]
+    {
+        simulated(async |simulation, test| {
+            let nodes = servers(&simulation, &test, 1).await;
+            let agent = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+            let other = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+            let session = create_session(&agent, json!({ "TTL": "10s" })).await;
+            for key in ["released", "destroyed"] {
+                agent.put(&format!("/v1/kv/{key}?acquire={session}"), "").await;
+            }
+
+            sleep(seconds(6)).await;
+            let renew = format!("/v1/session/renew/{session}");
+            match renewals {
+                "here" => _ = agent.put(&renew, "").await,
+                "elsewhere" => _ = other.put(&renew, "").await,
+                // The restart restores the full TTL of the lease.
+                "failed" => {
+                    nodes.kill(1);
+                    assert_eq!(
+                        agent.send(&format!("PUT {renew}"), "").response().await.status,
+                        500
+                    );
+                    nodes.start(1);
+                    nodes.wait_ready(1).await;
+                }
+                _ => {}
+            }
+            sleep(seconds(6)).await;
+
+            assert_eq!(agent.put(&format!("/v1/kv/released?release={session}"), "").await, "true");
+            agent.put(&format!("/v1/session/destroy/{session}"), "").await;
+            for key in ["released", "destroyed"] {
+                let path = format!("cp/names/{key}/history");
+                let history = at_server(&nodes, "GET", &path, Value::Null).await;
+                assert_eq!(history["past"][0]["cause"], cause, "{key}, renewals {renewals}");
+            }
+        });
+    }
+}
