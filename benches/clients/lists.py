@@ -71,6 +71,30 @@ def list_etcd(systems: Systems, listed: Listed) -> float:
         )
 
 
+def use_quorate(systems: Systems, listed: Listed) -> float:
+    """Also uses each entry, because the client parses most of its fields only on demand."""
+
+    def read() -> bool:
+        entries = client.names(listed.prefix)
+        return len([(it.name, it.owner, it.token, it.meta) for it in entries]) == listed.length
+
+    with systems.quorate.client() as client:
+        return in_turn(read, SECONDS)
+
+
+def use_etcd(systems: Systems, listed: Listed) -> float:
+    def read() -> bool:
+        entries = []
+        for value, about in client.get_prefix(listed.prefix):
+            text = value.decode()
+            meta = json.loads(text[len(OWNER) :]) if listed.value_bytes else {}
+            entries.append((about.key.decode(), text[: len(OWNER)], about.create_revision, meta))
+        return len(entries) == listed.length
+
+    with systems.etcd.client() as client:
+        return in_turn(read, SECONDS)
+
+
 def copy_quorate(systems: Systems, listed: Listed) -> float:
     def load() -> bool:
         with client.view(name_prefixes=[listed.prefix]) as view:

@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import quorate
@@ -34,9 +35,20 @@ def election(systems: Systems, stack: ExitStack, name: str) -> Lock:
     return lambda: client.election(name, unique(), ttl=60)
 
 
-def semaphore(systems: Systems, stack: ExitStack, name: str) -> Lock:
-    permit: Lock = stack.enter_context(systems.quorate.client()).semaphore(name, 1, ttl=60).permit
-    return permit
+def semaphore(limit: int) -> Connect:
+    """The first candidate also keeps all permits but one, so that the last one acts as a lock."""
+    names = set()
+
+    def connect(systems: Systems, stack: ExitStack, name: str) -> Lock:
+        client = stack.enter_context(systems.quorate.client())
+        permit: Lock = client.semaphore(name, limit, ttl=60).permit
+        if name not in names:
+            names.add(name)
+            for _ in range(limit - 1):
+                stack.enter_context(permit())
+        return permit
+
+    return connect
 
 
 def etcd_lock(systems: Systems, stack: ExitStack, name: str) -> Lock:
@@ -168,62 +180,88 @@ def log_entries(systems: Systems, connect: Connect, waiters: int) -> float:
 
 @contextlib.asynccontextmanager
 async def _hold_over_http(
-    system: Quorate | Etcd, connection: Connection, name: str, lease: str
+    system: Quorate | Etcd, connection: Connection, name: str, lease: str, limit: int | None
 ) -> AsyncIterator[None]:
+    """Holds a lock, or with a `limit`, a permit of Quorate's semaphore. etcd has none."""
     if isinstance(system, Etcd):
         body = {"name": base64.b64encode(name.encode()).decode(), "lease": lease}
         key = json.loads(await connection.send("POST", "/v3/lock/lock", body))["key"]
         yield
         await connection.send("POST", "/v3/lock/unlock", {"key": key})
     else:
-        body = {"owner": "owner", "lease": lease}
-        await connection.send("PUT", f"/v1/cp/names/{name}", body, "Quorate-Wait: 60000\r\n")
+        path = f"/v1/cp/{'semaphores' if limit else 'names'}/{name}"
+        waiter = {"owner": "owner", "lease": lease, **({"limit": limit} if limit else {})}
+        await connection.send("PUT", path, waiter, "Quorate-Wait: 60000\r\n")
         yield
         await connection.send("DELETE", f"/v1/cp/leases/{lease}", None)
 
 
-def log_entries_over_http(systems: Systems, system: Quorate | Etcd, waiters: int) -> float:
-    """Like `log_entries`, with tasks. Thousands of threads would starve each other of the GIL."""
+def loopback_bytes() -> int:
+    """Returns the bytes that all processes of this machine have sent to each other."""
+    return int(Path("/sys/class/net/lo/statistics/tx_bytes").read_text())
+
+
+def handover_over_http(
+    systems: Systems, system: Quorate | Etcd, waiters: int, unit: str, limit: int | None = None
+) -> float:
+    """Returns the median `ms`, or the mean `bytes` or `log entries` of a handover among tasks.
+    Thousands of threads would starve each other of the GIL. Nobody queues again."""
     create_leases = etcd_leases if isinstance(system, Etcd) else quorate_leases
-    leases = list(map(str, create_leases(systems, waiters + 1)))
+    kept = limit - 1 if limit and isinstance(system, Quorate) else 0
+    # A release may revoke its lease, so the cached leases do not fit.
+    leases = list(map(str, create_leases.__wrapped__(systems, kept + waiters + 1)))
     name = unique()
     handovers = 20
-    indexes: list[int] = []
+    count = system.log_index if unit == "log entries" else loopback_bytes
+    counts: list[int] = []
     spans: list[tuple[float, float]] = []
 
-    async def take_turn(lease: str, all_queued: asyncio.Event) -> None:
+    async def take_turn(lease: str, may_release: asyncio.Event) -> None:
         connection = await Connection.open(system.port)
         with contextlib.closing(connection.writer):
-            async with _hold_over_http(system, connection, name, lease):
+            async with _hold_over_http(system, connection, name, lease, limit):
                 began = time.perf_counter()
-                await all_queued.wait()
-                indexes.append(system.log_index())
-                await asyncio.sleep(HOLD)
+                await may_release.wait()
+                if len(counts) <= handovers:
+                    counts.append(count())
+                    await asyncio.sleep(HOLD)
                 spans.append((began, time.perf_counter()))
 
-    async def measure() -> None:
-        all_queued = asyncio.Event()
-        tasks = []
-        for lease in leases:
-            tasks.append(asyncio.ensure_future(take_turn(lease, all_queued)))
-            # A burst of connections would overflow the listener's backlog.
-            await asyncio.sleep(0.001)
-
-        # A waiter's arrival is a log entry, which must not count as a part of a handover.
+    async def until_quiet(seconds: float = 0.5) -> None:
         known = None
         while known != (known := system.log_index()):
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(seconds)
+
+    async def measure() -> None:
+        # As in `semaphore`, all permits but one stay taken.
+        never = asyncio.Event()
+        keepers = [asyncio.ensure_future(take_turn(lease, never)) for lease in leases[:kept]]
+        await until_quiet()
+
+        all_queued = asyncio.Event()
+        tasks = []
+        for lease in leases[kept:]:
+            tasks.append(asyncio.ensure_future(take_turn(lease, all_queued)))
+            # A burst would overflow the listener's backlog, or the server's limit on requests.
+            await asyncio.sleep(0.001)
+            if len(tasks) % 50 == 0:
+                await until_quiet(0.05)
+
+        # A waiter's arrival is a log entry, which must not count as a part of a handover.
+        await until_quiet()
         all_queued.set()
 
-        for finished in itertools.islice(asyncio.as_completed(tasks), handovers + 1):
-            await finished
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
+        # etcd's next lock would hang if thousands of waiters were cancelled, so all get their turn.
+        await asyncio.gather(*tasks)
+        for keeper in keepers:
+            keeper.cancel()
+        await asyncio.gather(*keepers, return_exceptions=True)
 
-    systems.run(measure())
+    systems.run(asyncio.wait_for(measure(), 120))
     check_exclusion(spans)
-    return (indexes[handovers] - indexes[0]) / handovers
+    if unit == "ms":
+        return statistics.median(gaps(spans)[:handovers])
+    return (counts[handovers] - counts[0]) / handovers
 
 
 def command_handover(systems: Systems, system: Quorate | Etcd, waiters: int) -> float:
