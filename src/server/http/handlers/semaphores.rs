@@ -214,8 +214,15 @@ async fn decide(
 
         // The place may have been deleted meanwhile.
         standing = watched.standing().await;
-        match result.map_err(|failure| unknown(failure.into()))?.value {
-            Outcome::Granted { entry, .. } | Outcome::Held { entry } => name = Some(entry),
+        let reply = result.map_err(|failure| unknown(failure.into()))?;
+        match reply.value {
+            // This node may not have applied the grant yet.
+            Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
+                if !matches!(standing.value, Standing::Rejected(_)) {
+                    standing.revision = reply.revision;
+                }
+                name = Some(entry);
+            }
             Outcome::Rejected(Rejection::Queued { .. } | Rejection::NameTaken { .. }) => {}
             Outcome::Rejected(rejection) => standing.value = Standing::Rejected(rejection),
             other => unreachable!("a registration has resulted in {other:?}"),

@@ -173,12 +173,14 @@ fn c21_a_wait_counts_as_a_stream_and_not_as_a_request() {
         }));
         let free_name = async {
             sleep(2 * SECOND).await;
+
+            // The last waiter has got its place without a stream, and cannot wait now either.
+            let last = waiters.wait(1, "h", 3_000).await.json();
+            assert_eq!([&last["code"], &last["outcome"]], ["overloaded", "not_applied"]);
             waiters.send(1, "PUT /v1/cp/names/other", "1000", &body_of("h")).await
         };
-        let (mut responses, free_name) = tokio::join!(responses, free_name);
+        let (responses, free_name) = tokio::join!(responses, free_name);
 
-        let last = responses.pop().unwrap().json();
-        assert_eq!([&last["code"], &last["outcome"]], ["overloaded", "not_applied"]);
         assert!(responses.iter().all(|it| it.json()["code"] == "queued"), "{responses:?}");
         assert_eq!(free_name.status, 201);
     });
