@@ -77,7 +77,8 @@ async fn hand_over(client: &Client, args: &YieldArgs, token: Option<Token>) -> E
         Ok(None) => {
             let which = token.map(|token| format!(" with fencing token {token}"));
             eprintln!(
-                "quorate: {name} has no holder{}; `quorate describe {}` shows its permits and shards",
+                "quorate: {name} has no holder{}; `quorate describe {}` shows its permits and \
+                 shards",
                 which.unwrap_or_default(),
                 shell_word(name.as_str())
             );

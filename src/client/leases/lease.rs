@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, DeleteOutcome, Entry, Group, Holder, LeaseId, LeaseTerms, Member, Meta, Mode, Name,
-    Outcome, Owner,
+    Outcome, Owner, Reply, SemaphoreBody, Token,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -29,6 +29,7 @@ use crate::event::LeaseLoss;
 use crate::transport::call::Call;
 use crate::transport::epoch::OwnLease;
 use crate::transport::options::{CallOptions, deadline_in};
+use crate::transport::response::PermitOutcome;
 
 impl Client {
     /// Creates a lease that keeps itself alive, for entries that should expire when this process
@@ -415,6 +416,22 @@ impl Lease {
         // The first server gets half of the timeout.
         let timeout = self.renewer.client.options().timeout.saturating_add(2 * wait);
         self.bind_for(Purpose::Wait(wait), action, timeout).await
+    }
+
+    /// Asks for a permit of a semaphore, and waits for up to `wait`. `place` is the fencing token
+    /// of this lease's place in the queue, if it is known. The caller has to adopt the entries.
+    pub(crate) async fn request_permit(
+        &self,
+        semaphore: &Name,
+        body: &SemaphoreBody,
+        place: Option<Token>,
+        wait: Duration,
+    ) -> Result<Reply<PermitOutcome>, Error> {
+        // The first server gets half of the timeout.
+        let client = &self.renewer.client;
+        let client = client.with_timeout(client.options().timeout.saturating_add(2 * wait));
+        let lease = self.own_lease();
+        client.call(Call::permit(semaphore, body, place, &lease, wait)).await
     }
 
     async fn bind_for(

@@ -28,3 +28,4 @@ mod validity;
 
 pub(crate) use self::renewer::lacks_lease;
 pub(crate) use crate::transport::epoch::OwnLease;
+pub(crate) use crate::transport::response::PermitOutcome;

@@ -27,10 +27,9 @@ use crate::client::Client;
 use crate::entries::{GrantedEntry, IntoIdent, ident};
 use crate::error::Error;
 use crate::event::LeaseLoss;
+use crate::leases::PermitOutcome;
 use crate::leases::lease::{BoundEntry, Lease};
 use crate::leases::status::NameLoss;
-use crate::transport::call::Call;
-use crate::transport::response::PermitOutcome;
 use crate::watches::watch::{Watch, WatchError, WatchUpdate};
 
 /// The mean delay after a failed request.
@@ -285,26 +284,22 @@ impl Semaphore {
         mut opening: Option<OpeningWatch>,
         on_wait: &mut impl FnMut(WaitReason),
     ) -> Result<Admission, WaitError> {
-        let own_lease = lease.own_lease();
         let body = SemaphoreBody {
             owner: self.owner.to_string(),
             limit: self.limit as u64,
-            lease: own_lease.id.to_string(),
+            lease: lease.id().to_string(),
         };
         let failed = |error: Error| WaitError::Failed(error.into());
 
         let mut queued = None::<Entry>;
         let mut reported = None;
         loop {
-            // The first request does not wait, so that the application learns its position. The
-            // first server gets half of the timeout.
+            // The first request does not wait, so that the application learns its position.
             let wait = if queued.is_some() { QUEUE_WAIT } else { Duration::ZERO };
-            let client = &self.client;
-            let client = client.with_timeout(client.options().timeout.saturating_add(2 * wait));
             let token = queued.as_ref().map(|place| place.token);
             let began = Instant::now();
-            let call = Call::permit(&self.name, &body, token, &own_lease, wait);
-            let Reply { value, revision, provenance } = match client.call(call).await {
+            let result = lease.request_permit(&self.name, &body, token, wait).await;
+            let Reply { value, revision, provenance } = match result {
                 Ok(reply) => reply,
                 Err(error) => {
                     reported = None;

@@ -17,11 +17,11 @@ use quorate_api::path::quote;
 use quorate_api::{
     AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
     CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
-    DeletePrefixBody, DeletedPageBody, DescriptionBody, Entry, Faults, Guard, KeepAliveReply,
-    LeaderBody, LeaseId, LeaseTerms, MemberBody, MessageBody, Mode, Name, NameHistory,
-    NameSelection, NodeId, Outcome, Permissions, Query, QueryResult, ReadyBody, Recipient,
-    RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody, SemaphoreBody,
-    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
+    DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
+    LeaseTerms, MemberBody, MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions,
+    Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
+    RevokedLeasesBody, SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody,
+    batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,7 +34,7 @@ use super::epoch::OwnLease;
 use super::list_stream::ListStream;
 use super::options::CallOptions;
 use super::request::{self, BODY_CAPACITY, PreparedRequest};
-use super::response::{self, PermitOutcome};
+use super::response;
 use crate::error::{Cause, CommandError, IoError};
 
 /// The body of a request that has none.
@@ -105,7 +105,7 @@ pub(crate) enum Resend {
 }
 
 impl Resend {
-    fn if_idempotent(is_idempotent: bool) -> Self {
+    pub(super) fn if_idempotent(is_idempotent: bool) -> Self {
         if is_idempotent { Resend::Always } else { Resend::IfNotApplied }
     }
 
@@ -126,7 +126,7 @@ pub(crate) enum Target {
 }
 
 impl<'a, T, E> Call<'a, T, E> {
-    fn new(
+    pub(super) fn new(
         resend: Resend,
         request: impl Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a,
         read: impl Fn(&Response) -> Result<T, E> + Send + Sync + 'a,
@@ -263,36 +263,6 @@ impl<'a> Call<'a, (), ()> {
         Call { request: Box::new(request), resend: Resend::Waiting, lease: Some(lease), ..call }
     }
 
-    /// Asks for a permit of a semaphore, and waits for up to `wait` (protocol H5). A repetition
-    /// finds the same place, because the lease identifies it.
-    pub(crate) fn permit(
-        semaphore: &'a Name,
-        body: &'a SemaphoreBody,
-        place: Option<Token>,
-        lease: &'a OwnLease,
-        wait: Duration,
-    ) -> Call<'a, Reply<PermitOutcome>, CommandError> {
-        let request = move |options: &CallOptions| {
-            Ok(request::waiting(wait, options, |it| request::permit(semaphore, body, place, it)))
-        };
-        Call { lease: Some(lease), ..Call::new(Resend::Waiting, request, response::parse_permit) }
-    }
-
-    /// Asks the holder of a name or of a permit to yield.
-    pub(crate) fn ask_to_yield(
-        mode: Mode,
-        name: &'a Name,
-        token: Option<Token>,
-        force: bool,
-    ) -> Call<'a, Option<Entry>, CommandError> {
-        // Without a fencing token, a repetition could ask the successor.
-        Call::new(
-            Resend::if_idempotent(token.is_some()),
-            move |options| Ok(request::ask_to_yield(mode, name, token, force, options)),
-            response::parse_yield,
-        )
-    }
-
     /// Executes up to 1,000 commands in order, and returns the outcome of each. Lease commands are
     /// not allowed. A rejected command does not stop the others. `cp` applies either the whole
     /// batch or none of it.
@@ -374,24 +344,6 @@ impl<'a> Call<'a, (), ()> {
             Resend::Hedged,
             move |options| Ok(request::lookup(mode, names, options)),
             move |response| response::parse_lookup(mode, names.len(), response),
-        )
-    }
-
-    /// Returns the history of a name, with the consistency of a query.
-    pub(crate) fn history(mode: Mode, name: &'a Name) -> Call<'a, NameHistory, Cause> {
-        Call::new(
-            Resend::Hedged,
-            move |options| Ok(request::report(mode, name, "history", options)),
-            move |response| response::parse_history(mode, response),
-        )
-    }
-
-    /// Describes a lock, a semaphore or a pool, with the consistency of a query.
-    pub(crate) fn describe(mode: Mode, name: &'a Name) -> Call<'a, DescriptionBody, Cause> {
-        Call::new(
-            Resend::Hedged,
-            move |options| Ok(request::report(mode, name, "description", options)),
-            response::parse_description,
         )
     }
 

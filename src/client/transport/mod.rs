@@ -4,6 +4,7 @@
 //! *attempts*, each of which goes to one server. In reading order:
 //!
 //! - [`call`]: a request as a value, which [`request`] encodes and [`response`] decodes
+//! - [`lock_calls`]: the requests about locks
 //! - [`options`]: the timeout and the consistency of a request
 //! - [`server_client`]: one attempt at one server, over a [`connection`] from its [`pool`]
 //! - [`batching`]: lets concurrent attempts at one server share a request
@@ -47,6 +48,7 @@ mod health_check;
 pub(crate) mod holdings;
 mod leader;
 pub(crate) mod list_stream;
+mod lock_calls;
 pub(crate) mod options;
 mod pool;
 pub(crate) mod reload;

@@ -46,8 +46,8 @@ fn c26_a_command_saves_a_checkpoint_and_all_its_processes_end_before_the_next_on
     let mut next = lock(&server, "team/job --owner b", "echo next >> order; touch next; sleep 60");
     until("the next command waits", || describe(&server, "team/job")["waiter_count"] == 1);
 
-    let story = ["team/job has 1 holder and 1 waiter", "is held by a", "TTL 9s", "\nb  "];
-    expect(&server, "describe team/job", 0, &story);
+    let facts = ["team/job has 1 holder and 1 waiter", "is held by a", "TTL 9s", "\nb  "];
+    expect(&server, "describe team/job", 0, &facts);
     assert_eq!(server.run("other", "yield team/job").status.code(), Some(3));
     expect(&server, "yield team/job", 0, &["waiting up to 23s", "team/job is held by b"]);
 

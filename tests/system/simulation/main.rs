@@ -15,6 +15,7 @@
 //! - [`gray`]: routine restarts between regions, under faults that heartbeats do not notice
 //! - [`link_fault`], [`matrix`]: every way in which links can be half broken, under one oracle
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
+//! - [`yields`]: holders that are asked to yield, under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
 //! - [`feed`]: the timing of a watcher's wakeups
@@ -40,6 +41,7 @@ mod scenarios;
 mod seeds;
 mod settings;
 mod system;
+mod yields;
 
 use simulator::{credentials, machines, rules, truth};
 

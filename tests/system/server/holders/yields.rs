@@ -20,9 +20,9 @@ pub fn healthy(run: &mut Run) {
     assert!(!has_exited || run.columns == [Program::Cli], "only `lock` exits after a yield");
 }
 
-/// A worker that cannot cancel its handler exits, and is restarted.
+/// A worker that cannot cancel its handler exits, and only then does another one get its share.
 pub fn hanging(run: &mut Run) {
-    yield_repeatedly(run, Behaviour::Hangs, TTL + 2 * SLACK);
+    yield_repeatedly(run, Behaviour::Hangs, 2 * TTL);
 }
 
 /// Reports the longest time from a yield until the work continues under a new fencing token.
