@@ -296,7 +296,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let command = Command::new(register("next", "a"), hostile, UnixMillis(0));
     let valid = Proposal::encode(&LogCommand::from(vec![command])).unwrap();
     let mut too_new = valid.bytes().to_vec();
-    too_new[1] += 1;
+    too_new[1] = quorate_table::VERSION_MAX as u8 + 1;
     for proposal in [malformed, Proposal::from_bytes(too_new.into())] {
         let request = ForwardRequest::Command { proposal };
         let reply = forwarder.ask(leader, &request, tokio::time::Instant::now() + SOON).await;
