@@ -191,10 +191,10 @@ class Consul:
         self.agents: list[Any] = []
         self._wait_until_healthy()
 
-    def start_agents(self, count: int) -> list[str]:
+    def start_agents(self, count: int, **settings: object) -> list[str]:
         """Returns the URLs of the agents."""
         addresses = [f"127.0.2.{number + 1}" for number in range(count)]
-        self.agents += [self._start(address) for address in addresses]
+        self.agents += [self._start(address, **settings) for address in addresses]
         urls = [f"http://{address}:8500" for address in addresses]
         for url in urls:
             until("an agent has joined", lambda: http(f"{url}/v1/status/leader").json())
