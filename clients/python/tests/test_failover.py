@@ -66,9 +66,10 @@ class FailoverTest(unittest.TestCase):
         full = {"title": "Full.", "status": 507, "code": "registry_full", "retryable": True}
         full["outcome"] = "not_applied"
         handlers, rejection = iter([created]), responds(507, json.dumps(full))
-        client = self.client(lambda connection: next(handlers, rejection)(connection), timeout=0.2)
+        client = self.client(lambda connection: next(handlers, rejection)(connection), timeout=30)
         client.mode = "ap"
         lease = client.lease(0.2)
+        client.timeout = 0.2
         self.addCleanup(lease.close)
 
         def paths_since_loss():

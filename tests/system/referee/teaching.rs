@@ -69,7 +69,9 @@ async fn interrupt_registrations(
         tokio::time::sleep(Duration::from_millis(20 * (at as u64 + 1))).await;
         register(running, 1, NAMES[at]).await
     };
+    // On a busy machine, several of the timers fire together.
     let (partition, a, b, c, d) = tokio::join!(
+        biased;
         running.set_links(&links),
         registered(0),
         registered(1),

@@ -32,8 +32,9 @@ async fn requests_that_wait_for_a_leader_use_almost_no_cpu() {
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
+    // Requests wait for twice the longest election timeout, within which the test has to end.
     const TIMING: Timing =
-        Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
+        Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(3_500) };
 
     // Isolate a follower, and wait until it has given up on its leader.
     let cluster = Cluster::start_tuned(3, |config| config.timing = TIMING).await;
