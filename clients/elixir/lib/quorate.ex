@@ -558,7 +558,7 @@ defmodule Quorate do
   local processes that have joined with that member id.
   """
   @spec leave(key, String.t()) :: :ok
-  def leave(key, member \\ Owner.text(self())) do
+  def leave(key, member \\ Owner.text(self())) when is_binary(member) do
     {config, _, group} = split(key)
     forget(config, {:member, group, member, self()})
   end
