@@ -109,7 +109,7 @@ async fn hand_over(client: &Client, args: &YieldArgs, token: Option<Token>) -> E
         Ok(after) => print_successors(owner, &before, &after),
         Err(error) => {
             eprintln!(
-                "note: {owner} has yielded; the new holder is unknown: {}",
+                "note: {owner} no longer holds it; the new holder is unknown: {}",
                 explain_wait(&error)
             )
         }
@@ -212,7 +212,8 @@ fn print_successors(owner: &str, before: &DescriptionBody, after: &DescriptionBo
     let mut successors = successors(before, after);
     successors.retain(|holder| holder.lease.is_some());
 
-    println!("{owner} has yielded");
+    // The holder may also have hung until its lease expired.
+    println!("{owner} no longer holds {}", after.name);
     if successors.is_empty() {
         println!("{} has no new holder yet", after.name);
     }
