@@ -1,5 +1,5 @@
 # A Prometheus alert rule for the services that Prometheus discovers through Quorate. In `ap`, and
-# with `http_sd`, a failing target disappears, so the usual rule `up == 0` stays silent.
+# without an agent, a failing target disappears, so the usual rule `up == 0` stays silent.
 # docs/guides/prometheus.md explains this rule and its limits.
 #
 # The rule covers every job. If other jobs lose targets routinely, as those of Kubernetes do, replace

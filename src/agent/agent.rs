@@ -34,7 +34,9 @@ use crate::dns::{DnsRuntime, DnsSockets, Zone};
 use crate::listener::listen;
 use crate::machine;
 use crate::metrics::Metrics;
-use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations, default_path};
+use crate::registrations::{
+    Registrar, RegistrationFile, SavedRegistrations, default_path, delete_leftovers,
+};
 
 /// Maximum time for which one step of the startup may delay the Consul port. A slower step is
 /// completed by a background task.
@@ -163,6 +165,7 @@ impl Agent {
         );
         let registrar = Arc::new(registrar);
         parts.spawn(registrar.clone().run(file));
+        parts.spawn(delete_leftovers(registrar.clone()));
 
         // Load the files before serving requests, because a heartbeat for a check that a file
         // defines would otherwise be rejected. The loader drops `loaded` after its first attempt.

@@ -5,9 +5,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Returns an index above `last`, based on the time in microseconds. Such indexes keep increasing
-/// across restarts of the agent, and stay below 2^53, as JavaScript requires.
+/// The time that one index stands for. LuaJIT prints 14 digits of a number, and would send a longer
+/// index back rounded.
+const MICROS_PER_INDEX: u64 = 100;
+
+/// Returns an index above `last`, based on the time. Such indexes keep increasing across restarts
+/// of the agent, and stay below 10^14.
 pub(crate) fn next_index(last: u64) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    (now.as_micros() as u64).max(last + 1)
+    (now.as_micros() as u64 / MICROS_PER_INDEX).max(last + 1)
 }

@@ -52,12 +52,12 @@ pub use crate::model::call::{
     Consistency, FailureReason, Provenance, Reply, WatchFrom, WatchRequest,
 };
 pub use crate::model::command::{Action, BATCH_LEN_MAX, Condition, WAIT_MS_MAX};
-pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
+pub use crate::model::entry::{ConflictRecord, Contender, Counters, Entry, Holder, UnixMillis};
 pub use crate::model::epoch::{EPOCH_MAX, LeaseEpoch};
 pub use crate::model::event::{
     Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
-pub use crate::model::guard::{GUARDS_MAX, Guard};
+pub use crate::model::guard::{GUARDED_NAMES_MAX, GUARDS_MAX, Guard};
 pub use crate::model::history::{EndCause, EndKind, NameHistory, PastGrant, PastReason};
 pub use crate::model::ident::{
     CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LARGE_META_LEN_MAX, LeaseId,
@@ -74,6 +74,7 @@ pub use crate::model::query::{
     QueryResult, truncate_page,
 };
 pub use crate::model::token::{ApToken, Position, Revision, Token};
+pub use crate::model::value::{DIGEST_LEN, Edit};
 pub use crate::wire::batch::{
     BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody,
 };

@@ -6,7 +6,7 @@
 //! [`formats`](crate::formats).
 
 use quorate_api::{
-    Action, CredentialName, Guard, LeaseEpoch, LeaseTerms, NodeId, Outcome, UnixMillis,
+    Action, CredentialName, Guard, LeaseEpoch, LeaseTerms, NodeId, Outcome, Owner, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +83,9 @@ pub struct ActionOptions {
     pub keeps_metadata: bool,
     /// True if a registration under a lease joins the queue of a name that is taken (protocol C21).
     pub waits: bool,
+    /// If present, names are edited as values with this stem, and neither keep metadata nor wait
+    /// (protocol C27).
+    pub edits: Option<Owner>,
     /// True if a member joins as hidden (protocol C24).
     pub hides_member: bool,
     /// The terms that a `CreateLease` gives its lease, even an existing one (protocol C24).
@@ -112,7 +115,8 @@ pub struct Yield {
 
 impl ActionOptions {
     fn needs_version_5(&self) -> bool {
-        self.records_time || self.is_late || self.ends_lingering || self.yields.is_some()
+        let Self { records_time, is_late, ends_lingering, yields, edits, .. } = self;
+        *records_time || *is_late || *ends_lingering || yields.is_some() || edits.is_some()
     }
 }
 
@@ -157,10 +161,16 @@ impl Write {
         epoch: Option<LeaseEpoch>,
     ) -> Self {
         // The log needs the credential only to check whose lease the write uses.
-        let uses_lease = epoch.is_some()
-            || commands.iter().any(|command| command.action.lease_bound_to().is_some());
+        let may_bind =
+            |it: &Command| it.action.lease_bound_to().is_some() || it.options.edits.is_some();
+        let uses_lease = epoch.is_some() || commands.iter().any(may_bind);
         let by = if uses_lease { by.cloned() } else { None };
         Self { commands, by, epoch, ..Self::default() }
+    }
+
+    fn needs_version_5(&self) -> bool {
+        self.commands.iter().any(|command| command.options.needs_version_5())
+            || self.guards.iter().flatten().any(|guard| matches!(guard, Guard::Prefix { .. }))
     }
 }
 
@@ -181,7 +191,7 @@ impl LogCommand {
     /// Returns the lowest cluster version at which every member applies this log command alike.
     pub fn min_version(&self) -> u16 {
         match self {
-            Self::Writes(_) if self.commands().any(|it| it.options.needs_version_5()) => 5,
+            Self::Writes(writes) if writes.iter().any(Write::needs_version_5) => 5,
             Self::Writes(_) | Self::Expire { .. } | Self::Release { .. } | Self::Credentials(_) => {
                 4
             }

@@ -83,8 +83,14 @@ impl Feed {
                 self.has_leftovers = true;
             }
             WatchUpdate::Change(set) => {
-                self.catalog.change(|state| apply_changes(state, set, false));
+                self.catalog.change(|state| {
+                    apply_changes(state, set, false);
+                    state.note_contact();
+                });
                 self.wake_key_queries(set);
+            }
+            WatchUpdate::Progress { quorum: None | Some(true) } => {
+                self.catalog.change(|state| state.note_contact());
             }
             WatchUpdate::Reloading => self.has_leftovers = true,
             _ => {}

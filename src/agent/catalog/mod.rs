@@ -57,7 +57,7 @@ pub use self::staleness::FRESHNESS;
 pub(crate) use self::state::{CatalogState, Uncertain};
 pub(crate) use self::tags::TagSet;
 
-/// A reader that lags by more than this many name changes reads its key again.
+/// A reader that lags by more than this many name changes misses some of them.
 const NAME_CHANGES_MAX: usize = 1_024;
 /// The longest time for which an HTTP query waits until its part of the registry is loaded.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);

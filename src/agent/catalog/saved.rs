@@ -40,6 +40,9 @@ enum Versioned {
 
 #[derive(Debug, Hash, Serialize, Deserialize)]
 pub(super) struct SavedCopy {
+    /// The age of the file when it was read.
+    #[serde(skip)]
+    pub age: Duration,
     pub source: CopySource,
     pub loaded: Subscription,
     /// The groups that an on-demand copy knows to exist.
@@ -99,11 +102,12 @@ pub(super) async fn load(path: PathBuf) -> Option<SavedCopy> {
 }
 
 fn read(path: &Path) -> io::Result<SavedCopy> {
-    if fs::metadata(path)?.modified()?.elapsed().is_ok_and(|age| age > AGE_MAX) {
+    let age = fs::metadata(path)?.modified()?.elapsed().unwrap_or_default();
+    if age > AGE_MAX {
         return Err(io::Error::other("it is more than a day old"));
     }
     let Versioned::V1(copy) = serde_json::from_reader(BufReader::new(File::open(path)?))?;
-    Ok(copy)
+    Ok(SavedCopy { age, ..copy })
 }
 
 /// Keeps the file up to date forever, and deletes it while the copy has no valid source.

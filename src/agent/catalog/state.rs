@@ -20,12 +20,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_api::{Entry, Group, Holder, Member, Meta, Mode, Name, Token};
 use tokio::time::Instant;
 
 use super::demand::{Demand, Need, Subscription};
-use super::host::OwnerAddress;
+use super::host::{Host, OwnerAddress};
 use super::instance::Standing;
 use super::member::CatalogMember;
 use super::saved::{CopySource, SavedCopy, SavedService, SavingStatus};
@@ -52,6 +53,10 @@ pub(crate) struct CatalogState {
     saving_status: SavingStatus,
     /// The reason why the copy is not current, if it is not.
     stale_reason: Option<StaleReason>,
+    /// The last time at which a server kept the copy current, or at which the agent started.
+    contact_at: Instant,
+    /// The age that a restored copy had when the agent started.
+    restored_age: Duration,
     /// `cp`: the revision up to which the copy has all changes.
     pub revision: u64,
     /// The parts of the registry that are wanted and loaded.
@@ -113,6 +118,8 @@ impl CatalogState {
             source: None,
             saving_status: SavingStatus::Starting,
             stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
+            contact_at: Instant::now(),
+            restored_age: Duration::ZERO,
             revision: 0,
             demand: Demand::beginning_with(first),
             scope: Scope::default(),
@@ -132,6 +139,14 @@ impl CatalogState {
 
     pub fn is_current(&self) -> bool {
         self.stale_reason.is_none() && self.demand.knows_groups()
+    }
+
+    /// Returns the time since the last contact, or zero while the copy is current.
+    pub fn age(&self) -> Duration {
+        match self.stale_reason {
+            Some(_) => self.restored_age + self.contact_at.elapsed(),
+            None => Duration::ZERO,
+        }
     }
 
     /// Returns the prefixes of the copy, unless a fault keeps it from following the registry.
@@ -241,6 +256,17 @@ impl CatalogState {
         self.services.members_at(machine)
     }
 
+    /// Returns the members of a machine's agent whose lease has ended, as far as they are loaded.
+    pub fn lingering_on(&self, node: &str, address: &Host) -> BTreeSet<(Group, Member)> {
+        let lingering = self.services.all_members().into_iter().filter(|member| {
+            member.standing == Standing::Lingering
+                && member.node.is_some()
+                && member.node_name() == node
+                && member.node_address() == address
+        });
+        lingering.map(|member| (member.service.clone(), member.member.clone())).collect()
+    }
+
     /// Returns the owner of a name, if it is an address.
     pub fn owner(&self, name: &str) -> Result<Option<&OwnerAddress>, Uncertain> {
         self.check_complete()?;
@@ -341,6 +367,7 @@ impl CatalogState {
     /// Marks the copy as complete within this scope.
     pub(super) fn mark_complete(&mut self, scope: &Scope) {
         self.is_complete = true;
+        self.restored_age = Duration::ZERO;
         self.is_restored = false;
         self.set_scope(scope);
     }
@@ -355,6 +382,14 @@ impl CatalogState {
     /// Marks the copy as possibly stale, or with `None` as current.
     pub(super) fn set_stale_reason(&mut self, reason: Option<StaleReason>) {
         self.stale_reason = reason;
+        self.note_contact();
+    }
+
+    /// Records a message of the watch. Its silence is noticed only seconds after the last one.
+    pub(super) fn note_contact(&mut self) {
+        if self.stale_reason.is_none() {
+            self.contact_at = Instant::now();
+        }
     }
 
     /// Adds or replaces an entry. An entry that is not an address only removes its previous
@@ -434,6 +469,7 @@ impl CatalogState {
             return None;
         }
         Some(SavedCopy {
+            age: Duration::ZERO,
             source: self.source.clone()?,
             loaded: self.demand.loaded.clone(),
             listed: self.demand.list(),
@@ -470,6 +506,7 @@ impl CatalogState {
         self.set_scope(&saved.source.scope);
         self.source = Some(saved.source);
         self.is_restored = true;
+        self.restored_age = saved.age;
     }
 }
 
@@ -490,6 +527,7 @@ mod tests {
             since: UnixMillis(0),
             hidden: false,
             lingering: false,
+            counters: None,
         }
     }
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_api::{
-    Action, ChangedBody, CredentialBody, NameSelection, Outcome, Query, QueryResult, Reply,
+    Action, ChangedBody, Consistency, CredentialBody, Mode, NameSelection, Outcome, Query,
+    QueryResult, Reply,
 };
 use quorate_client::{AccessToken, Call, CallError, CallOptions, Client};
 
@@ -20,6 +21,8 @@ use super::limits::{FairQueue, SharedLimits};
 use super::recent_lock::RecentLock;
 use super::renewals::Renewals;
 use super::response::{ApiError, HttpResponse};
+use super::session_id::UNLOCKED_OWNER;
+use super::subscriptions::Subscriptions;
 use crate::budget::AgentBudget;
 use crate::catalog::{Catalogs, Uncertain};
 use crate::config::Config;
@@ -41,6 +44,7 @@ pub(crate) struct ConsulApi {
     pub(super) connections: Arc<Connections>,
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
+    pub(super) subscriptions: Subscriptions,
     pub(super) recent_lock: RecentLock,
     pub(super) renewals: Renewals,
     /// The index of this machine's checks before their first change. It differs after a restart.
@@ -94,6 +98,7 @@ impl ConsulApi {
             connections: Connections::new(budget.http_connections),
             limits: SharedLimits::new(&budget),
             coalescer: Coalescer::default(),
+            subscriptions: Subscriptions::default(),
             recent_lock: RecentLock::default(),
             renewals: Renewals::default(),
             first_index: next_index(0),
@@ -175,11 +180,33 @@ impl Registry<'_> {
         Self { client: self.client.with_options(options), ..*self }
     }
 
+    /// Returns a registry whose lists have no values.
+    pub fn without_values(&self) -> Self {
+        let options = CallOptions { omits_meta: true, ..self.client.options().clone() };
+        Self { client: self.client.with_options(options), ..*self }
+    }
+
+    /// Returns a registry whose reads in `cp` are stale, if `is_stale`.
+    pub fn stale_if(self, is_stale: bool) -> Self {
+        if !is_stale || self.client.mode() == Mode::Ap {
+            return self;
+        }
+        Self { client: self.client.with_consistency(Consistency::Stale), ..self }
+    }
+
     /// Sends a request with the client's access token, after waiting in the queue.
     pub async fn call<'c, T, E: CallError>(&'c self, call: Call<'c, T, E>) -> Result<T, ApiError> {
         let _turn = self.queue.wait(self.token).await?;
         // Boxed, so that the many requests that only wait do not carry the space for this future.
         Ok(Box::pin(self.client.call(call.with_access_token(self.token))).await?)
+    }
+
+    /// Sends a write as an edit of keys (protocol C27).
+    pub async fn edit<'c, T, E: CallError + 'c>(
+        &'c self,
+        call: Call<'c, T, E>,
+    ) -> Result<T, ApiError> {
+        self.call(call.editing(UNLOCKED_OWNER)).await.map_err(ApiError::advise_upgrade)
     }
 
     /// Checks whether the names have changed since the position of an earlier check.
@@ -202,14 +229,6 @@ impl Registry<'_> {
             return Ok(());
         }
         Err(ApiError::forbidden(&format!("this credential may not write {key:?}")))
-    }
-
-    /// Rejects a client that may not write all keys with this prefix.
-    pub async fn check_write_prefix(&self, prefix: &str) -> Result<(), ApiError> {
-        if self.rights().await?.may_write_prefix(prefix) {
-            return Ok(());
-        }
-        Err(ApiError::forbidden(&format!("this credential may not write the prefix {prefix:?}")))
     }
 
     pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, ApiError> {

@@ -23,7 +23,7 @@ use quorate_client::AccessToken;
 use quorate_input::Text;
 use serde_json::{Map, Value};
 
-use super::definitions::{read_separate_check, read_service};
+use super::definitions::{invalid_check_stand_in, read_separate_check, read_service};
 use super::fields::{BodyFields, normalise, parse_unique};
 use super::response::ApiError;
 use crate::config::Config;
@@ -86,6 +86,8 @@ pub(super) struct DefinitionFiles {
     pub reports: Vec<DefinitionReport>,
     /// The paths of the empty files. They are skipped, but may have been truncated by mistake.
     pub empty: BTreeSet<String>,
+    /// A critical check for each check of the whole machine that is invalid.
+    pub stand_ins: Vec<LocalCheck>,
     /// The ids that are defined, validly or not.
     declared: BTreeSet<DefinitionId>,
     /// The path of a file with an invalid check, by the id of that check's service.
@@ -236,6 +238,7 @@ impl DefinitionFiles {
         if fields.text("Name").is_none() && !id.is_empty() {
             fields.set("Name", id.clone());
         }
+        let stand_in = invalid_check_stand_in(if id.is_empty() { "invalid" } else { &id }, path);
         let id = DefinitionId::Check(id);
         self.declared.insert(id.clone());
 
@@ -244,8 +247,9 @@ impl DefinitionFiles {
             Ok(definition) => self.definitions.push(definition),
             Err(error) => {
                 self.fail(path, format!("{id}: {error}"));
-                if let Some(service_id) = service_id {
-                    self.invalid_checks.insert(service_id, path.to_owned());
+                match service_id {
+                    Some(id) => drop(self.invalid_checks.insert(id, path.to_owned())),
+                    None => self.stand_ins.push(stand_in),
                 }
             }
         }

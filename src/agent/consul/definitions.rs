@@ -68,7 +68,12 @@ pub(super) fn read_service(
         host: read_host(address.as_deref(), config)?,
         has_address: address.is_some(),
         port: fields.take_or_default("Port")?,
-        tags: fields.take_or_default("Tags")?,
+        tags: Vec::from_iter(
+            fields
+                .take_or_default::<Vec<Option<_>>>("Tags")?
+                .into_iter()
+                .map(Option::unwrap_or_default),
+        ),
         meta: read_meta(fields.take_or_default("Meta")?)?,
         tagged_addresses: read_tagged_addresses(fields.take_or_default("TaggedAddresses")?)?,
         weights: read_weights(fields.take("Weights")?)?,
@@ -170,6 +175,20 @@ pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) 
         output_len_max: 0,
         deregister_after: None,
         source: DefinitionSource::Request,
+    };
+    LocalCheck::new(definition, HealthStatus::Critical)
+}
+
+/// Returns the check that stands in for an invalid check of the machine, and is always critical.
+pub(super) fn invalid_check_stand_in(id: &str, path: &str) -> LocalCheck {
+    let definition = CheckDefinition {
+        id: id.to_owned(),
+        name: id.to_owned(),
+        notes: "Its definition is invalid: see the agent's log.".to_owned(),
+        kind: CheckKind::Ttl(DEADLINE_MIN),
+        output_len_max: OUTPUT_LEN_MAX,
+        deregister_after: None,
+        source: DefinitionSource::File(path.to_owned()),
     };
     LocalCheck::new(definition, HealthStatus::Critical)
 }
@@ -307,11 +326,14 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     let timeout = fields.take_duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT);
     let thresholds = read_thresholds(&mut fields)?;
     let verifies_certificate = !fields.take_or_default::<bool>("TLSSkipVerify")?;
-    let http = read_http(&mut fields, verifies_certificate)?.map(HealthProbe::Http);
+    let server_name = fields.take::<String>("TLSServerName")?;
+    let http = read_http(&mut fields, verifies_certificate, server_name.clone())?;
+    let http = http.map(HealthProbe::Http);
     let uses_tls = fields.take_or_default("GRPCUseTLS")?;
     let grpc = fields.take("GRPC")?.map(with_default_host);
-    let grpc =
-        grpc.map(|target| HealthProbe::Grpc(GrpcProbe { target, uses_tls, verifies_certificate }));
+    let grpc = grpc.map(|target| {
+        HealthProbe::Grpc(GrpcProbe { target, uses_tls, verifies_certificate, server_name })
+    });
     let tcp = fields.take("TCP")?.map(with_default_host).map(HealthProbe::Tcp);
     fields.finish()?;
 
@@ -361,6 +383,7 @@ fn read_thresholds(fields: &mut BodyFields) -> Result<Thresholds, ApiError> {
 fn read_http(
     fields: &mut BodyFields,
     verifies_certificate: bool,
+    server_name: Option<String>,
 ) -> Result<Option<HttpProbe>, ApiError> {
     let values_by_name: BTreeMap<String, Option<Vec<String>>> =
         fields.take_or_default("Header").map_err(|_| {
@@ -383,7 +406,7 @@ fn read_http(
     };
 
     let Some(url) = fields.take("HTTP")? else { return Ok(None) };
-    Ok(Some(HttpProbe { url, method, headers, body, verifies_certificate, redirects }))
+    Ok(Some(HttpProbe { url, method, headers, body, verifies_certificate, server_name, redirects }))
 }
 
 fn too_short(field: &str) -> ApiError {

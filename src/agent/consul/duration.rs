@@ -16,6 +16,8 @@ pub(super) fn parse(field: &str, text: &str) -> Result<Duration, ApiError> {
 
 /// Adds up the terms of a duration, such as `1m` and `30s`. Returns `None` if the text is invalid.
 fn sum_terms(text: &str) -> Option<Duration> {
+    let text = text.strip_prefix('+').unwrap_or(text);
+
     // Zero is the only number that needs no unit.
     if text == "0" {
         return Some(Duration::ZERO);

@@ -31,9 +31,7 @@ struct Field {
 
 impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
-        parse_unique(body)
-            .map(Self::of)
-            .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))
+        parse_as_go(body).map(Self::of)
     }
 
     /// Collects the fields of an object. A field that is null or an empty string counts as absent.
@@ -130,7 +128,6 @@ fn advice_for_unsupported(normalised_name: &str) -> &'static str {
             "use an HTTP, gRPC, TTL or plain TCP check"
         }
         "connect" | "proxy" | "kind" => "there is no service mesh, so register a plain service",
-        "tlsservername" => "put that name into the URL, or replace the field with TLSSkipVerify",
         _ => {
             "check its spelling, or leave it out. docs/guides/coming-from-consul.md lists the \
              fields"
@@ -160,6 +157,17 @@ fn is_zero_field(name: &str, value: &Value) -> bool {
         return value.is_null();
     }
     is_zero(value)
+}
+
+/// Parses the body of a request. Like Go's decoder, it replaces invalid UTF-8, and ignores whatever
+/// follows the first value.
+pub(super) fn parse_as_go<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    let text = String::from_utf8_lossy(body);
+    let json = || serde_json::Deserializer::from_str(&text);
+    let parsed = UniqueKeys { are_fields: true }.deserialize(&mut json());
+    parsed
+        .and_then(|()| T::deserialize(&mut json()))
+        .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))
 }
 
 /// Parses JSON in which no object repeats a key.

@@ -11,23 +11,23 @@
 //! | owner | `consul:HASH`, or `LEASE:HASH` while the key is locked |
 //! | lease | the lease of the session that holds the lock, if any |
 //!
-//! `HASH` covers the value and the flags. A name whose owner does not match its metadata was not
-//! written through an agent, and is called *foreign*. The owner alone tells two values apart, so
-//! a write need not fetch a large one.
+//! `HASH` covers the value and the flags. Such a name is a *value* with the stem `consul` (protocol
+//! C27). Any other name is called *foreign*. The owner alone tells two values apart, so a write
+//! need not fetch a large one.
 
 use std::hash::{Hash, Hasher};
 
 use data_encoding::{BASE64, HEXLOWER};
-use quorate_api::{Action, Condition, Entry, Holder, LeaseId, Meta, Name, Owner, Revision, Token};
+use quorate_api::{
+    Action, Condition, Counters, DIGEST_LEN, Entry, Holder, LeaseId, Meta, Name, Owner, Revision,
+    Token,
+};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::response::ApiError;
 use super::session_id::{SessionId, UNLOCKED_OWNER};
 
-/// The number of bytes of the content's hash that go into the owner.
-const OWNER_HASH_LEN: usize = 16;
 /// Maximum length of a value in bytes, as in Consul.
 pub(super) const VALUE_LEN_MAX: usize = 512 * 1024;
 /// Text stays readable up to this length of its metadata, even if Base64 would be shorter.
@@ -74,6 +74,22 @@ pub(super) struct Key {
     pub lingers: bool,
     /// True if the key's session has expired, and its lease lives on for the lock delay.
     pub has_lapsed: bool,
+    /// Absent in `ap`, and after a write by an agent of 0.7.0.
+    pub counters: Option<Counters>,
+}
+
+/// A key as Consul's API shows it. The default is the empty result for a key that does not exist.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Pair<'a> {
+    pub key: &'a str,
+    pub value: Option<String>,
+    pub flags: u64,
+    pub lock_index: u64,
+    pub create_index: u64,
+    pub modify_index: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session: Option<String>,
 }
 
 /// Hashes what changes whenever the key does, which the content need not be part of.
@@ -103,7 +119,7 @@ impl Content {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.flags.to_be_bytes());
         hash.update(&self.value);
-        let hex = HEXLOWER.encode(&hash.finish().as_ref()[..OWNER_HASH_LEN]);
+        let hex = HEXLOWER.encode(&hash.finish().as_ref()[..DIGEST_LEN / 2]);
 
         let writer = lease.map_or(UNLOCKED_OWNER, LeaseId::as_str);
         Ok(format!("{writer}:{hex}").parse()?)
@@ -129,9 +145,9 @@ impl Content {
         Meta::encode(&as_base64).map_err(|_| ApiError::too_large())
     }
 
-    /// Decodes the content of an entry. Returns `None` if the entry is foreign.
-    fn of(entry: &Entry) -> Option<Self> {
-        let meta = serde_json::from_str::<ContentMeta>(entry.meta.as_str()).ok()?;
+    /// Decodes metadata, unless another program has replaced it.
+    fn of(meta: &Meta) -> Option<Self> {
+        let meta = serde_json::from_str::<ContentMeta>(meta.as_str()).ok()?;
         let value = match meta.value {
             Some(text) => text.into_bytes(),
             None => BASE64.decode(meta.base64?.as_bytes()).ok()?,
@@ -140,11 +156,11 @@ impl Content {
             Some(text) => text.parse().ok()?,
             None => 0,
         };
-        let content = Self { value, flags };
+        Some(Self { value, flags })
+    }
 
-        // Another program's metadata may have the same fields, so the owner has to match as well.
-        let owner = content.owner(entry.lease.as_ref()).ok()?;
-        if owner.as_str() == entry.holder_text() { Some(content) } else { None }
+    fn of_text(text: &str) -> Self {
+        Self { value: text.into(), flags: 0 }
     }
 }
 
@@ -152,19 +168,16 @@ impl Key {
     /// Converts the entry of a name. Only a server knows whether the key's session has lapsed, so a
     /// caller that needs `has_lapsed` has to set it.
     pub fn of(entry: Entry) -> Result<Self, ApiError> {
-        let mut content = Content::of(&entry);
+        let is_foreign = !entry.is_value(UNLOCKED_OWNER);
         let Holder::Owner(name, owner) = entry.holder else {
             return Err(ApiError::unexpected(&entry.holder));
         };
 
-        let writer = entry.lease.as_ref().map_or(UNLOCKED_OWNER, LeaseId::as_str);
-        let hash = owner.as_str().strip_prefix(writer).and_then(|rest| rest.strip_prefix(':'));
-        let has_hash = hash.is_some_and(|hash| hash.len() == 2 * OWNER_HASH_LEN);
-        let is_foreign = content.is_none() && !(entry.meta.is_omitted() && has_hash);
-        if is_foreign {
-            content = Some(Content { value: owner.as_str().into(), flags: 0 });
-        }
-
+        let content = match &entry.meta {
+            _ if is_foreign => Some(Content::of_text(owner.as_str())),
+            meta if meta.is_omitted() => None,
+            meta => Some(Content::of(meta).unwrap_or_else(|| Content::of_text(meta.as_str()))),
+        };
         Ok(Self {
             name,
             owner,
@@ -175,6 +188,7 @@ impl Key {
             is_foreign,
             lingers: entry.lingering,
             has_lapsed: false,
+            counters: entry.counters.as_deref().copied(),
         })
     }
 
@@ -183,10 +197,24 @@ impl Key {
         self.lease.as_ref().filter(|_| !self.lingers && !self.has_lapsed)
     }
 
-    /// Returns whether clients see the key. One that was deleted with its session only keeps its
-    /// name taken for the lock delay.
+    /// Returns whether clients see the key. One that was deleted during the lock delay, or with its
+    /// session, only keeps its name taken until the delay is over.
     pub fn exists(&self) -> bool {
-        !(self.lingers && self.session().is_some_and(|session| session.settings().deletes))
+        !self.has_ended_with_session() && self.counters != Some(Counters::DELETED)
+    }
+
+    pub fn has_ended_with_session(&self) -> bool {
+        self.lingers && self.session().is_some_and(|session| session.settings().deletes)
+    }
+
+    /// Changes the key as its deletion during the lock delay does.
+    pub fn mark_deleted(&mut self) {
+        self.counters = Some(Counters::DELETED);
+    }
+
+    /// Returns whether a list has the key. A foreign name could not be written back from an export.
+    pub fn is_listed(&self) -> bool {
+        self.exists() && !self.is_foreign
     }
 
     /// Returns the session that holds the lock. A lease that no agent has created has no session.
@@ -200,29 +228,30 @@ impl Key {
         revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
     }
 
-    /// Returns the key as Consul's API shows it. The caller has asked for its value.
-    pub fn json(&self) -> Value {
-        let value = self.content.as_ref().map(|content| &content.value);
-        let encoded_value = value.filter(|value| !value.is_empty()).map(|it| BASE64.encode(it));
-        let flags = self.content.as_ref().map_or(0, |content| content.flags);
-        let mut pair = json!({
-            "Key": self.name,
-            "Value": encoded_value,
-            "Flags": flags,
-            "LockIndex": 0,
-            "CreateIndex": self.index(),
-            "ModifyIndex": self.index(),
-        });
+    /// Returns the holder as clients see it. During the lock delay, the lock is shown as released,
+    /// so that its holder stops.
+    pub fn shown_session(&self) -> Option<String> {
+        let lease = self.lock()?;
+        Some(self.session().map_or_else(|| lease.to_string(), |session| session.to_string()))
+    }
 
-        // During the lock delay, the lock is shown as released, so that its holder stops.
-        if let Some(lease) = self.lock() {
-            let holder = match self.session() {
-                Some(session) => session.to_string(),
-                None => lease.to_string(),
-            };
-            pair["Session"] = holder.into();
+    /// Returns the key as Consul's API shows it. The caller has asked for its value.
+    pub fn pair(&self) -> Pair<'_> {
+        // These are the counters that the next edit starts from. `ap` has none.
+        let Counters { created, locks } = self.counters.unwrap_or(match self.token {
+            Token::Cp(token) => Counters { created: token, locks: 0 },
+            Token::Ap(_) => Counters { created: 0, locks: 0 },
+        });
+        let value = self.content.as_ref().map(|content| &content.value);
+        Pair {
+            key: self.name.as_str(),
+            value: value.filter(|value| !value.is_empty()).map(|value| BASE64.encode(value)),
+            flags: self.content.as_ref().map_or(0, |content| content.flags),
+            lock_index: locks,
+            create_index: created.wrapping_mul(2),
+            modify_index: self.index(),
+            session: self.shown_session(),
         }
-        pair
     }
 }
 
@@ -239,9 +268,12 @@ pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
 ///
 /// Returns `None` for the revision of a whole `ap` response, which is not a number.
 pub(super) fn revision_index(revision: &Revision) -> Option<u64> {
-    let number = match Token::parse(revision.mode(), &revision.to_string()).ok()? {
-        Token::Cp(revision) => revision,
-        Token::Ap(token) => token.hlc,
+    let number = match revision {
+        Revision::Cp(revision) => *revision,
+        Revision::Ap(text) => match Token::parse(revision.mode(), text).ok()? {
+            Token::Ap(token) => token.hlc,
+            Token::Cp(_) => return None,
+        },
     };
 
     // Clients do not block at index 0, which an empty cluster would have.

@@ -15,9 +15,12 @@
 
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use quorate_api::{ChangedBody, Name, NameSelection, Query, QueryResult, Rejection, Revision};
+use quorate_api::{
+    ChangedBody, Entry, Name, NameSelection, Provenance, Query, QueryResult, Rejection, Reply,
+    Revision,
+};
 
 use super::api::{ConsulApi, Registry, hash};
 use super::body::{JsonWriter, TooLong};
@@ -25,9 +28,9 @@ use super::key::{Key, revision_index};
 use super::last_reads::LastRead;
 use super::lists::read_list;
 use super::request::ConsulRequest;
-use super::response::{ApiError, HttpResponse, plain, typed};
-use super::session_id::SessionId;
-use super::sessions::has_lapsed;
+use super::response::{ApiError, Freshness, HttpResponse, plain, typed, with_index};
+use super::sessions::{has_lapsed, lapse_threshold};
+use super::subscriptions::{Baseline, ObservedLock};
 use crate::index::next_index;
 
 /// The reader of the keys that one request asks for.
@@ -38,70 +41,44 @@ pub(super) struct KeyReader<'a> {
     pub selection: NameSelection,
     /// True if the client accepts outdated data.
     pub is_stale: bool,
-    /// Set as soon as a list turns out to have several pages, while it is still being read.
-    pub has_several_pages: AtomicBool,
 }
 
-/// The result of a read.
-pub(super) struct KeyResponse {
-    pub response: HttpResponse,
-    pub index: u64,
-    /// `None` if only another read can tell whether this result still holds.
-    pub baseline: Option<Baseline>,
-}
-
-/// The result of [`KeyReader::read_if_changed`].
-pub(super) enum Refresh {
-    /// A server has confirmed that nothing has changed since the baseline.
-    Unchanged,
-    /// The keys were read again. They may still turn out to have the same index.
-    Read(Box<KeyResponse>),
-}
-
-/// A change check up to which a result is known to include every change of its keys.
-pub(super) struct Baseline {
-    check: Arc<ChangedBody>,
-    /// The lock of a single key. A session lapses without a write, so a change check misses that.
-    lock: Option<ObservedLock>,
-}
-
-/// The lock of a key at the time of a read. A session has *lapsed* if it has expired, but its lease
-/// remains for the lock delay (protocol G4).
-#[derive(Clone, Copy)]
-struct ObservedLock {
-    session: SessionId,
-    had_lapsed: bool,
-}
+/// A response, and its baseline unless only another read can tell whether it still holds.
+type KeyResponse = (HttpResponse, Option<Baseline>);
 
 impl KeyReader<'_> {
     /// Reads the keys for a request that does not block.
-    pub async fn read_once(&self) -> Result<KeyResponse, ApiError> {
+    pub async fn read_once(&self) -> Result<HttpResponse, ApiError> {
         // With a baseline, the blocking read that usually follows a list need not read it again.
-        let check =
-            if self.request.is_for_prefix() { Some(self.check_changed(None).await?) } else { None };
-        self.read(check).await
+        // Any earlier check will do.
+        let mut check = None;
+        if self.request.is_for_prefix() {
+            check = match self.api.last_reads.get(self.read_id()).and_then(|last| last.check) {
+                None => Some(self.check_changed(None).await?),
+                earlier => earlier,
+            };
+        }
+        Ok(self.read(check, || {}).await?.0)
     }
 
-    /// Reads the keys, unless they are unchanged since the baseline. In that case the baseline
-    /// advances to the new check.
-    pub async fn read_if_changed(
+    /// Returns the parameters that shape the response.
+    pub fn format(&self) -> String {
+        let flags = ["keys", "raw", "pretty"].map(|name| self.request.has(name));
+        format!("{flags:?}{}", self.request.get("separator").unwrap_or_default())
+    }
+
+    /// Sends a change check, and returns it if the result is unchanged since the baseline.
+    pub async fn check_unchanged(
         &self,
-        baseline: &mut Option<Baseline>,
-    ) -> Result<Refresh, ApiError> {
-        let check = self.check_changed(baseline.as_ref()).await?;
+        baseline: &Baseline,
+    ) -> Result<Option<Arc<ChangedBody>>, ApiError> {
+        let check = self.check_changed(Some(baseline)).await?;
 
         // The result also depends on the client's permissions (the scope), and on the key's lock.
-        if let Some(baseline) = baseline
-            && !check.changed
+        let is_unchanged = !check.changed
             && check.scope == baseline.check.scope
-            && self.has_same_lock(baseline).await?
-        {
-            baseline.check = check;
-            return Ok(Refresh::Unchanged);
-        }
-
-        let result = self.read(Some(check)).await?;
-        Ok(Refresh::Read(Box::new(result)))
+            && self.has_same_lock(baseline).await?;
+        Ok(is_unchanged.then_some(check))
     }
 
     /// Returns the baseline of the list that has given the client its index, if the agent has it.
@@ -122,25 +99,28 @@ impl KeyReader<'_> {
         Ok(Arc::new(self.registry.check_changed(&self.selection, since).await?))
     }
 
-    /// Returns whether the key's session is as it was at the baseline. A stale read does not ask.
+    /// Returns whether the key's session is as it was at the baseline.
     async fn has_same_lock(&self, baseline: &Baseline) -> Result<bool, ApiError> {
         match baseline.lock {
-            Some(lock) if !self.is_stale => {
-                Ok(has_lapsed(&self.registry, &lock.session).await? == lock.had_lapsed)
-            }
-            Some(_) | None => Ok(true),
+            Some(lock) => Ok(has_lapsed(&self.registry, &lock.session).await? == lock.had_lapsed),
+            None => Ok(true),
         }
     }
 
-    /// Reads the keys. `check` is a change check that was made before this call.
+    /// Reads the keys. `check` is a change check that was made before this call. `on_growing` is
+    /// called as soon as a list turns out to have several pages.
     ///
     /// The check becomes the result's baseline only if it *precedes* the data, which means that the
     /// data includes every change up to the check. The read may reach a server that lags, and later
     /// checks would then miss a change.
-    async fn read(&self, check: Option<Arc<ChangedBody>>) -> Result<KeyResponse, ApiError> {
+    pub async fn read(
+        &self,
+        check: Option<Arc<ChangedBody>>,
+        on_growing: impl Fn(),
+    ) -> Result<KeyResponse, ApiError> {
         match &self.selection {
             NameSelection::One(name) => self.read_one(name, check).await,
-            NameSelection::Prefix(prefix) => self.read_prefix(prefix, check).await,
+            NameSelection::Prefix(prefix) => self.read_prefix(prefix, check, on_growing).await,
         }
     }
 
@@ -149,18 +129,19 @@ impl KeyReader<'_> {
         name: &Name,
         check: Option<Arc<ChangedBody>>,
     ) -> Result<KeyResponse, ApiError> {
-        let (mut key, mut revision) = read_key(&self.registry, name).await?;
+        let mut reply = read_key(&self.registry, name).await?;
         let mut _turn = None;
-        if key.as_ref().is_some_and(|key| key.content.is_none()) {
+        if reply.value.as_ref().is_some_and(|key| key.content.is_none()) {
             _turn = Some(self.api.limits.large_values.wait(self.registry.token).await?);
-            (key, revision) = read_key(&self.registry.with_large_values(), name).await?;
+            reply = read_key(&self.registry.with_large_values(), name).await?;
         }
+        let Reply { value: key, revision, provenance } = reply;
         let key = key.filter(Key::exists);
         let index = self.remember_key(key.as_ref(), &revision);
 
         let baseline = match check {
             Some(check) if check.precedes(&revision) => {
-                Some(Baseline { check, lock: key.as_ref().and_then(ObservedLock::of) })
+                Some(Baseline { check, lock: key.as_ref().and_then(|key| self.observe_lock(key)) })
             }
             Some(_) | None => None,
         };
@@ -173,10 +154,25 @@ impl KeyReader<'_> {
                 json.write_all(&key.content.unwrap_or_default().value).map_err(|_| TooLong)?;
                 typed(200, "text/plain", json.body)
             }
-            Some(key) => typed(200, "application/json", json.array([key.json()])?),
+            Some(key) => typed(200, "application/json", json.array([key.pair()])?),
         };
         self.api.limits.reserve(response.body_mut()).await?;
-        Ok(KeyResponse { response, index, baseline })
+        Ok((with_index(response, index, self.freshness(provenance)), baseline))
+    }
+
+    /// Returns the lock of a key if it can lapse. A stale read does not ask about that.
+    fn observe_lock(&self, key: &Key) -> Option<ObservedLock> {
+        let session = key.session()?;
+        let may_lapse = !self.is_stale && lapse_threshold(&self.registry, &session).is_some();
+        may_lapse.then_some(ObservedLock { session, had_lapsed: key.has_lapsed })
+    }
+
+    fn freshness(&self, provenance: Provenance) -> Freshness {
+        // A stale read succeeds even if its server is cut off, so the agent's watch has to tell.
+        Freshness {
+            has_leader: !self.is_stale || self.api.catalogs.follows_leader(),
+            age: Duration::from_millis(provenance.staleness_ms.unwrap_or(0)),
+        }
     }
 
     /// Remembers the result of reading a single key, and returns the index for the response.
@@ -205,31 +201,25 @@ impl KeyReader<'_> {
         &self,
         prefix: &str,
         mut check: Option<Arc<ChangedBody>>,
+        on_growing: impl Fn(),
     ) -> Result<KeyResponse, ApiError> {
-        let on_growing = || self.has_several_pages.store(true, Ordering::Relaxed);
         let list = read_list(self.api, &self.registry, self.request, prefix, on_growing).await?;
         check.take_if(|check| !check.precedes(&list.revision));
 
         let last_read = LastRead {
-            digest: list.digest,
+            digest: list.value.digest,
             index: fresh_index(&list.revision),
             has_own_index: false,
             check: check.clone(),
         };
         let index = self.api.last_reads.remember(self.read_id(), last_read);
         let baseline = check.map(|check| Baseline { check, lock: None });
-        Ok(KeyResponse { response: list.response, index, baseline })
+        Ok((with_index(list.value.response, index, self.freshness(list.provenance)), baseline))
     }
 
     /// Returns the number under which the agent remembers the last result of this read.
     fn read_id(&self) -> u64 {
         hash((&self.selection, self.registry.token))
-    }
-}
-
-impl ObservedLock {
-    fn of(key: &Key) -> Option<Self> {
-        Some(Self { session: key.session()?, had_lapsed: key.has_lapsed })
     }
 }
 
@@ -241,25 +231,28 @@ fn fresh_index(revision: &Revision) -> u64 {
     }
 }
 
-/// Reads a key, and the revision of the registry. A stale read does not ask about the key's
-/// session.
 pub(super) async fn read_key(
     registry: &Registry<'_>,
     name: &Name,
-) -> Result<(Option<Key>, Revision), ApiError> {
-    let reply = registry.query(&Query::Whereis { name: name.clone(), token: None }).await?;
-    match reply.value {
-        QueryResult::Entry(entry) => {
-            let mut key = Key::of(entry)?;
-            let is_stale = registry.client.options().consistency.is_some();
-            if let Some(session) = key.session()
-                && !is_stale
-            {
-                key.has_lapsed = has_lapsed(registry, &session).await?;
-            }
-            Ok((Some(key), reply.revision))
-        }
-        QueryResult::Rejected(Rejection::NotFound) => Ok((None, reply.revision)),
-        other => Err(ApiError::unexpected(&other)),
+) -> Result<Reply<Option<Key>>, ApiError> {
+    let query = Query::Whereis { name: name.clone(), token: None };
+    let Reply { value, revision, provenance } = registry.query(&query).await?;
+    let value = match value {
+        QueryResult::Entry(entry) => Some(key_of(registry, entry).await?),
+        QueryResult::Rejected(Rejection::NotFound) => None,
+        other => return Err(ApiError::unexpected(&other)),
+    };
+    Ok(Reply { value, revision, provenance })
+}
+
+/// Converts an entry, and asks whether its session has lapsed, unless the read is stale.
+pub(super) async fn key_of(registry: &Registry<'_>, entry: Entry) -> Result<Key, ApiError> {
+    let mut key = Key::of(entry)?;
+    let is_stale = registry.client.options().consistency.is_some();
+    if let Some(session) = key.session()
+        && !is_stale
+    {
+        key.has_lapsed = has_lapsed(registry, &session).await?;
     }
+    Ok(key)
 }

@@ -10,31 +10,20 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use quorate_api::{PAGE_LIMIT_MAX, Page, Query, QueryResult, Revision};
+use quorate_api::{PAGE_LIMIT_MAX, Page, Query, QueryResult, Reply};
 use quorate_client::Call;
 
 use super::api::{ConsulApi, Registry};
 use super::body::{JsonWriter, TooLong};
 use super::key::Key;
-use super::limits::Turn;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, plain, typed};
-
-/// One page of keys in their order. It counts against the memory budget until it is dropped.
-pub(super) struct KeyPage {
-    pub keys: Vec<Key>,
-    /// The cursor of the next page, if there may be one.
-    pub next: Option<String>,
-    /// The page's turn in the queue that limits the number of pages in memory.
-    _turn: Turn,
-}
 
 /// The result of a list.
 pub(super) struct KeyList {
     pub response: HttpResponse,
     /// The hash of all keys and their values, even if the response contains only names.
     pub digest: u64,
-    pub revision: Revision,
 }
 
 /// A response that is being written.
@@ -56,9 +45,10 @@ pub(super) async fn read_list(
     request: &ConsulRequest,
     prefix: &str,
     on_growing: impl Fn(),
-) -> Result<KeyList, ApiError> {
-    let registry = if request.has("keys") { registry } else { &registry.with_large_values() };
-    let query = names_query(prefix, None);
+) -> Result<Reply<KeyList>, ApiError> {
+    let registry =
+        if request.has("keys") { registry.without_values() } else { registry.with_large_values() };
+    let query = names_query(prefix);
 
     let mut turn_to_grow = None;
     let (mut list, _page_turn) = loop {
@@ -84,40 +74,24 @@ pub(super) async fn read_list(
 
     let mut writer = ListWriter::new(api, request, prefix);
     while let Some(part) = list.value.next(registry.client.options().timeout).await? {
-        for key in keys_of(part)?.0.iter().filter(|key| key.exists()) {
+        for key in keys_of(part)?.iter().filter(|key| key.is_listed()) {
             writer.push(key)?;
         }
         api.limits.reserve(&mut writer.json.body).await?;
     }
-    Ok(writer.finish(list.revision))
+    Ok(Reply { value: writer.finish(), revision: list.revision, provenance: list.provenance })
 }
 
-/// Reads the page that follows the cursor `after`, or the first page.
-pub(super) async fn read_page(
-    api: &ConsulApi,
-    registry: &Registry<'_>,
-    prefix: &str,
-    after: Option<String>,
-) -> Result<KeyPage, ApiError> {
-    let turn = api.limits.pages.wait_with_prefix(registry.token, prefix).await?;
-
-    // The turn above already limits this request, so it bypasses the queue of `registry`.
-    let query = names_query(prefix, after);
-    let call = Call::query(registry.client.mode(), &query).with_access_token(registry.token);
-    let (keys, next) = keys_of(Box::pin(registry.client.call(call)).await?.value)?;
-    Ok(KeyPage { keys, next, _turn: turn })
+pub(super) fn names_query(prefix: &str) -> Query {
+    Query::Names { page: Page { prefix: prefix.to_owned(), after: None, limit: PAGE_LIMIT_MAX } }
 }
 
-fn names_query(prefix: &str, after: Option<String>) -> Query {
-    Query::Names { page: Page { prefix: prefix.to_owned(), after, limit: PAGE_LIMIT_MAX } }
-}
-
-/// Returns the keys in a page or a part of a list, and the cursor of the next page.
-fn keys_of(list: QueryResult) -> Result<(Vec<Key>, Option<String>), ApiError> {
-    let QueryResult::Entries { entries, next } = list else {
+/// Returns the keys in a part of a list.
+pub(super) fn keys_of(list: QueryResult) -> Result<Vec<Key>, ApiError> {
+    let QueryResult::Entries { entries, .. } = list else {
         return Err(ApiError::unexpected(&list));
     };
-    Ok((entries.into_iter().map(Key::of).collect::<Result<_, _>>()?, next))
+    entries.into_iter().map(Key::of).collect()
 }
 
 impl<'a> ListWriter<'a> {
@@ -129,7 +103,7 @@ impl<'a> ListWriter<'a> {
     fn push(&mut self, key: &Key) -> Result<(), TooLong> {
         key.hash(&mut self.hasher);
         if !self.request.has("keys") {
-            return self.json.push(&key.json());
+            return self.json.push(&key.pair());
         }
 
         let name = self.shorten(key.name.as_str());
@@ -155,7 +129,7 @@ impl<'a> ListWriter<'a> {
         }
     }
 
-    fn finish(self, revision: Revision) -> KeyList {
+    fn finish(self) -> KeyList {
         // An empty list is "not found", unless the client has asked for the names of all keys.
         let may_be_empty = self.request.has("keys") && self.prefix.is_empty();
         let response = if self.json.is_empty() && !may_be_empty {
@@ -163,6 +137,6 @@ impl<'a> ListWriter<'a> {
         } else {
             typed(200, "application/json", self.json.end_array())
         };
-        KeyList { response, digest: self.hasher.finish(), revision }
+        KeyList { response, digest: self.hasher.finish() }
     }
 }

@@ -61,7 +61,13 @@ impl DefinitionLoader {
         let mut logged = Vec::new();
         loop {
             let verdicts = verify_tokens(&self.registrar.client, &self.config, &files).await;
-            let (reports, _) = self.registrar.update(|table| apply(table, &mut files, &verdicts));
+            let (reports, _) = self.registrar.update(|table| {
+                let reports = apply(table, &mut files, &verdicts);
+                if loaded.is_some() {
+                    add_stand_ins(table, &files);
+                }
+                reports
+            });
 
             // Only new reports are logged, so that a retry does not repeat the same warnings.
             let error_count = reports.iter().filter(|report| is_error(report)).count();
@@ -155,6 +161,23 @@ fn apply(
 
     reports.sort_by(|left, right| left.path.cmp(&right.path));
     reports
+}
+
+/// Makes the machine critical for each of its checks that is invalid, and has no saved version.
+/// This happens only at startup, because a reload must not take running services away.
+fn add_stand_ins(table: &mut RegistrationTable, files: &DefinitionFiles) {
+    let operator = as_operator(Requester::unverified(&AccessToken::default()));
+    for check in &files.stand_ins {
+        let mut known = table.rows().iter().flat_map(|row| &row.checks);
+        if known.all(|known| known.id() != check.id())
+            && table.register_check(&operator, None, check.clone()).is_ok()
+        {
+            tracing::warn!(
+                "all services of this machine are critical until the check {:?} is valid",
+                check.id()
+            );
+        }
+    }
 }
 
 /// Registers one definition, with the rights of its access token.

@@ -17,16 +17,13 @@ use serde_json::{Map, Value, json};
 use super::api::{ConsulApi, hash};
 use super::catalog_query::Listing;
 use super::request::{Blocking, ConsulRequest, PathRest};
-use super::response::{ApiError, HttpResponse, plain, typed, with_index};
+use super::response::{ApiError, Freshness, HttpResponse, plain, typed, with_index};
 use super::services::list;
-use super::shapes::{Shapes, agent_service, node_check};
+use super::shapes::{NO_INDEX, Shapes, agent_service, node_check};
 use crate::health::HealthStatus;
 use crate::registrations::{
     LocalCheck, LocalRegistration, RegistrationError, RegistrationTable, Requester,
 };
-
-/// The index in checks that are shown without support for blocking queries.
-const NO_INDEX: u64 = 0;
 
 /// The services whose health is requested.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +50,8 @@ struct HashedService {
     content_hash: u64,
 }
 
-/// Handles `agent/services`, which returns the services by their ids.
+/// Handles `agent/services`, which returns the services by their ids. It omits the suspended ones,
+/// so that a program which compares this list with its own registers them again.
 pub(super) async fn services(
     State(api): State<Arc<ConsulApi>>,
     request: ConsulRequest,
@@ -65,6 +63,7 @@ pub(super) async fn services(
         let mut services = Map::new();
         for row in table.readable(&requester) {
             if let Some(id) = row.service_id()
+                && !row.is_suspended
                 && let Some(service) = show_service(&api, row)
             {
                 services.insert(id.to_owned(), service);
@@ -123,7 +122,7 @@ pub(super) async fn node_checks(
 
     let render = |table: &RegistrationTable| show_node_checks(&api, &requester, table, index);
     let response = respond_from_table(&api, &request, 200, render).await?;
-    Ok(with_index(response, index, catalog.read().is_current()))
+    Ok(with_index(response, index, Freshness::of(&catalog.read())))
 }
 
 /// Waits until the table's index differs from the client's index, or the wait time is over.
@@ -195,7 +194,9 @@ pub(super) async fn service(
 
 fn find_service(api: &ConsulApi, requester: &Requester, id: &str) -> Option<HashedService> {
     api.registrar.read(|table| {
-        let row = table.readable(requester).find(|row| row.service_id() == Some(id))?;
+        let row = table
+            .readable(requester)
+            .find(|row| row.service_id() == Some(id) && !row.is_suspended)?;
         let mut json = show_service(api, row)?;
         let content_hash = hash(json.to_string());
         json["ContentHash"] = content_hash.to_string().into();

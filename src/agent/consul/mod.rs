@@ -14,8 +14,10 @@
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
 //! - [`reports`]: heartbeats with a long or malformed output
 //! - [`definition_files`], [`loader`]: registrations from `--config-dir` (protocol G9)
-//! - [`key`], [`writes`], [`txn`]: keys, as names at the servers (protocol G2)
+//! - [`key`], [`writes`]: keys, as names at the servers (protocol G2)
+//! - [`txn`], [`txn_operations`], [`txn_reads`]: transactions
 //! - [`reads`], [`key_reader`], [`lists`]: plain and blocking reads of keys (protocol G3)
+//! - [`subscriptions`]: the confirmations that blocking reads share
 //! - [`last_reads`]: the indexes of their responses
 //! - [`session_id`], [`sessions`], [`renewals`]: sessions, as leases (protocol G4)
 
@@ -49,7 +51,10 @@ mod services;
 mod session_id;
 mod sessions;
 mod shapes;
+mod subscriptions;
 mod txn;
+mod txn_operations;
+mod txn_reads;
 mod writes;
 
 pub(crate) use self::api::ConsulApi;

@@ -82,7 +82,7 @@ pub(super) struct ConsulRequest {
     pub path: String,
     pub token: AccessToken,
     pub body: Bytes,
-    /// The turn of a transaction, or of a large body, in the queue of large values.
+    /// The turn of a large body, or of a transaction that reads, in the queue of large values.
     turn: Option<Turn>,
     /// True if the `Accept` header begins with `text/plain`.
     pub prefers_text: bool,
@@ -189,8 +189,8 @@ impl ConsulRequest {
                     ApiError::too_large()
                 });
             }
-            if may_be_large && (is_txn || len > BODY_LEN_MAX) && self.turn.is_none() {
-                self.turn = Some(api.limits.large_values.wait(&self.token).await?);
+            if may_be_large && len > BODY_LEN_MAX {
+                self.take_turn(api).await?;
             }
 
             whole.extend_from_slice(&chunk);
@@ -203,6 +203,14 @@ impl ConsulRequest {
             }
         }
         self.body = whole.into_boxed_slice().into();
+        Ok(())
+    }
+
+    /// Waits until the request may hold large values, which it then may until its end.
+    pub async fn take_turn(&mut self, api: &ConsulApi) -> Result<(), ApiError> {
+        if self.turn.is_none() {
+            self.turn = Some(api.limits.large_values.wait(&self.token).await?);
+        }
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! 500, because that is the only status that Patroni and `consul lock` retry.
 
 use std::fmt::{Debug, Display};
+use std::time::Duration;
 
 use axum::Extension;
 use axum::response::IntoResponse;
@@ -14,11 +15,12 @@ use quorate_api::{Code, FailureReason, IdentError};
 use quorate_client::{Cause, Error};
 
 use super::body::{ResponseBody, TooLong};
-use crate::catalog::Uncertain;
+use crate::catalog::{CatalogState, Uncertain};
 use crate::registrations::RegistrationError;
 
 pub(super) type HttpResponse = Response<ResponseBody>;
 
+const INDEX: &str = "x-consul-index";
 /// Maximum length of an error in bytes. Errors quote the request, so without truncation they could
 /// exceed the memory that each connection has for a short response.
 const LINE_LEN_MAX: usize = 4 * 1024;
@@ -75,6 +77,15 @@ impl ApiError {
     /// Returns the error for a server's response that does not match the request.
     pub fn unexpected(response: &impl Debug) -> Self {
         Self::new(500, format!("a server's response does not match the request: {response:?}"))
+    }
+
+    /// Explains the rejection of a request that the agent knows to be well-formed.
+    pub fn advise_upgrade(self) -> Self {
+        if self.status != 400 {
+            return self;
+        }
+        let advice = "If the servers are older than this agent, upgrade them first";
+        Self::new(self.status, format!("{}. {advice}", self.line))
     }
 
     /// Returns whether the same request may succeed later.
@@ -147,7 +158,9 @@ impl From<RegistrationError> for ApiError {
         let status = match error {
             RegistrationError::Forbidden(reason) => return Self::forbidden(&reason),
             // RabbitMQ and Spring register again after this status.
-            RegistrationError::UnknownService(_) | RegistrationError::UnknownCheck(_) => 404,
+            RegistrationError::UnknownService(_)
+            | RegistrationError::UnknownCheck(_)
+            | RegistrationError::Suspended(_) => 404,
             RegistrationError::TooLarge(..) => 413,
             RegistrationError::NotTtl(_)
             | RegistrationError::Unverified(_)
@@ -191,20 +204,44 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody)
     response
 }
 
+/// What a read says about the age of its data.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Freshness {
+    pub has_leader: bool,
+    /// The time since the data was last known to be current.
+    pub age: Duration,
+}
+
+impl Freshness {
+    pub const CURRENT: Self = Self { has_leader: true, age: Duration::ZERO };
+
+    pub fn of(copy: &CatalogState) -> Self {
+        Self { has_leader: copy.is_current(), age: copy.age() }
+    }
+}
+
 /// Adds the headers of a query: the index at which the client can block next, and whether the data
 /// is current. Consul's Go client fails if any of the three headers is missing.
-pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
-    response.headers_mut().insert("x-consul-index", index.into());
-    with_freshness(response, is_current)
+pub(super) fn with_index(
+    mut response: HttpResponse,
+    index: u64,
+    freshness: Freshness,
+) -> HttpResponse {
+    response.headers_mut().insert(INDEX, index.into());
+    with_freshness(response, freshness)
+}
+
+/// Returns the index that [`with_index`] has added.
+pub(super) fn index_of(response: &HttpResponse) -> u64 {
+    let index = response.headers().get(INDEX).and_then(|it| it.to_str().ok()?.parse().ok());
+    index.expect("it is the response to a query")
 }
 
 /// Adds the headers of a read that say whether it is current.
-pub(super) fn with_freshness(mut response: HttpResponse, is_current: bool) -> HttpResponse {
+pub(super) fn with_freshness(mut response: HttpResponse, freshness: Freshness) -> HttpResponse {
+    let has_leader = if freshness.has_leader { "true" } else { "false" };
     let headers = response.headers_mut();
-    headers.insert(
-        "x-consul-knownleader",
-        HeaderValue::from_static(if is_current { "true" } else { "false" }),
-    );
-    headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
+    headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
+    headers.insert("x-consul-lastcontact", (freshness.age.as_millis() as u64).into());
     response
 }

@@ -20,9 +20,8 @@ use super::api::{ConsulApi, RenderError};
 use super::body::{JsonWriter, TooLong};
 use super::catalog_body::write_body;
 use super::catalog_query::{CatalogQuery, Listing};
-use super::coalescing::CopyVersion;
 use super::request::{Blocking, ConsulRequest};
-use super::response::{ApiError, HttpResponse, typed, with_index};
+use super::response::{ApiError, Freshness, HttpResponse, typed, with_index};
 use crate::catalog::{CatalogMember, read_groups};
 
 /// The values of `X-Consul-Effective-Consistency`, which tells a client the source of its response.
@@ -119,7 +118,7 @@ async fn list_from_copy(
     let is_pretty = request.has("pretty");
     let rendering = api.respond_within_budget(is_pretty, |writer| {
         let state = catalog.read();
-        let version = query.listing.version(api, &state);
+        let version = (query.listing.index(api, &state), Freshness::of(&state));
         let members = query.members(&state).map_err(RenderError::Uncertain)?;
 
         // Rendering takes long. A change would wait for the lock, and DNS would wait behind it.
@@ -149,7 +148,7 @@ async fn list_from_servers(
     let index = query.listing.index(api, &api.catalogs.services.read());
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
 
-    let version = CopyVersion { index, is_current: state.is_current() };
+    let version = (index, Freshness::CURRENT);
     let members = query.members(&state)?;
     api.respond_within_budget(request.has("pretty"), |writer| {
         Ok(render(api, query, &members, version, FROM_SERVERS, writer)?)
@@ -162,14 +161,14 @@ fn render(
     api: &ConsulApi,
     query: &CatalogQuery<'_>,
     members: &[Arc<CatalogMember>],
-    version: CopyVersion,
+    (index, freshness): (u64, Freshness),
     source: &'static str,
     writer: JsonWriter,
 ) -> Result<HttpResponse, TooLong> {
-    let body = write_body(api, query, members, version.index, writer)?;
+    let body = write_body(api, query, members, index, writer)?;
     let response = typed(200, "application/json", body);
 
-    let mut response = with_index(response, version.index, version.is_current);
+    let mut response = with_index(response, index, freshness);
     let source = HeaderValue::from_static(source);
     response.headers_mut().insert("x-consul-effective-consistency", source);
     Ok(response)

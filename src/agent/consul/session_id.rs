@@ -5,11 +5,14 @@
 //! expect a UUID, and its 128 bits are used as follows:
 //!
 //! ```text
-//! | 64: random | 16: lock delay in ms | 1: deletes | 31: TTL in ms | 16: lock delay in ms |
+//! | 32: random | 32: node | 16: lock delay in ms | 1: deletes | 31: TTL in ms | 16: lock delay |
 //! ```
 //!
 //! The lock delay is in the first field if the lease lingers for it. It is in the last one if it is
 //! a part of the lease's TTL, as in `ap`, and in every session of an agent of 0.6.0.
+//!
+//! The node is a digest of the random bits and the name of the session's machine, by which the
+//! agent of that machine recognises the session.
 //!
 //! The session's lease is named `consul-` followed by the UUID.
 
@@ -17,6 +20,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_api::{LeaseId, LeaseTerms, TTL_MS_MAX};
+use ring::digest::{SHA256, digest};
 
 const LEASE_PREFIX: &str = "consul-";
 /// The beginning of the owner of a key that no session has locked.
@@ -29,7 +33,8 @@ const LOCK_DELAY_SHIFT: u32 = 0;
 const TTL_SHIFT: u32 = LOCK_DELAY_SHIFT + LOCK_DELAY_BITS;
 const DELETES_SHIFT: u32 = TTL_SHIFT + TTL_BITS;
 const LINGER_SHIFT: u32 = DELETES_SHIFT + 1;
-const RANDOM_SHIFT: u32 = LINGER_SHIFT + LOCK_DELAY_BITS;
+const NODE_SHIFT: u32 = LINGER_SHIFT + LOCK_DELAY_BITS;
+const RANDOM_SHIFT: u32 = NODE_SHIFT + u32::BITS;
 
 /// A shorter lock delay counts as none. Clients ask for 1 ms, because Consul reads 0 as 15 s.
 const LINGER_MIN: Duration = Duration::from_millis(10);
@@ -80,12 +85,14 @@ impl SessionSettings {
 
 impl SessionId {
     /// Creates a new id, for settings whose lease has a valid TTL.
-    pub fn random(settings: SessionSettings) -> Self {
+    pub fn random(settings: SessionSettings, node: &str) -> Self {
         let SessionSettings { ttl, lock_delay, deletes, lingers } = settings;
         assert!(ttl.as_millis() < 1 << TTL_BITS && lock_delay <= SessionSettings::LOCK_DELAY_MAX);
 
+        let random = rand::random();
         Self(
-            rand::random::<u128>() << RANDOM_SHIFT
+            u128::from(random) << RANDOM_SHIFT
+                | u128::from(node_digest(random, node)) << NODE_SHIFT
                 | u128::from(deletes) << DELETES_SHIFT
                 | ttl.as_millis() << TTL_SHIFT
                 | lock_delay.as_millis() << if lingers { LINGER_SHIFT } else { LOCK_DELAY_SHIFT },
@@ -103,6 +110,11 @@ impl SessionId {
     /// Returns the session that a lease stands for, or `None` for any other lease.
     pub fn of_lease(lease: &LeaseId) -> Option<Self> {
         Self::parse(lease.as_str().strip_prefix(LEASE_PREFIX)?)
+    }
+
+    pub fn is_of_node(&self, node: &str) -> bool {
+        let random = self.field(RANDOM_SHIFT, u32::BITS) as u32;
+        self.field(NODE_SHIFT, u32::BITS) == u64::from(node_digest(random, node))
     }
 
     pub fn lease(&self) -> LeaseId {
@@ -126,6 +138,11 @@ impl SessionId {
     }
 }
 
+fn node_digest(random: u32, node: &str) -> u32 {
+    let digest = digest(&SHA256, format!("{random} {}", node.to_ascii_lowercase()).as_bytes());
+    u32::from_be_bytes(*digest.as_ref().first_chunk().expect("it has 32 bytes"))
+}
+
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hex = format!("{:032x}", self.0);
@@ -145,7 +162,8 @@ mod tests {
             let ttl = Duration::from_millis(ttl);
             let lock_delay = Duration::from_millis(lock_delay);
             let settings = SessionSettings { ttl, lock_delay, deletes, lingers };
-            let id = SessionId::random(settings);
+            let id = SessionId::random(settings, "a");
+            assert!(id.is_of_node("A") && !id.is_of_node("b"));
             assert_eq!(SessionId::parse(&id.to_string()).map(|id| id.settings()), Some(settings));
             assert_eq!(SessionId::of_lease(&id.lease()), Some(id));
         }

@@ -30,11 +30,12 @@ use serde_json::{Map, Value, json};
 
 use super::api::{ConsulApi, Registry};
 use super::duration;
+use super::fields::parse_as_go;
 use super::renewals::Renewed;
 use super::request::{ConsulRequest, PathRest};
-use super::response::{ApiError, HttpResponse, with_index};
+use super::response::{ApiError, Freshness, HttpResponse, with_index};
 use super::session_id::{SessionId, SessionSettings};
-use super::shapes::{NEUTRAL_INDEX, NODE_CHECK_ID};
+use super::shapes::{NO_INDEX, NODE_CHECK_ID};
 use crate::index::next_index;
 
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -64,23 +65,31 @@ pub(super) async fn create(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let lingers = api.client.mode() == Mode::Cp;
-    let settings = SessionSettings { lingers, ..read_settings(&request.body)? };
+    let (settings, node) = read_body(&request.body)?;
+    let settings = SessionSettings { lingers, ..settings };
+    let node = node.as_ref().unwrap_or(&api.config.node_name);
     let registry = api.registry(&request.token);
 
-    let id = SessionId::random(settings);
-    let ttl_ms = settings.lease_ttl().as_millis() as u64;
-    let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
+    // An id has only 32 random bits, so it may be in use.
+    let mut attempts_left = 3;
+    loop {
+        let id = SessionId::random(settings, node);
+        let ttl_ms = settings.lease_ttl().as_millis() as u64;
+        let action = Action::CreateLease { lease: Some(id.lease()), ttl_ms, credential: None };
+        let outcome = match settings.terms() {
+            Some(terms) => {
+                registry.call(Call::create_lease_with_terms(&action, &terms)).await?.value
+            }
+            None => registry.execute(&action).await?,
+        };
 
-    let outcome = match settings.terms() {
-        Some(terms) => registry.call(Call::create_lease_with_terms(&action, &terms)).await?.value,
-        None => registry.execute(&action).await?,
-    };
-    match outcome {
-        Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
+        attempts_left -= 1;
+        if let Outcome::LeaseCreated { .. } = outcome {
             api.renewals.note_success(id);
-            Ok(request.json(&json!({ "ID": id.to_string() })))
+            return Ok(request.json(&json!({ "ID": id.to_string() })));
+        } else if attempts_left == 0 {
+            return Err(ApiError::unexpected(&outcome));
         }
-        other => Err(ApiError::unexpected(&other)),
     }
 }
 
@@ -154,8 +163,7 @@ pub(super) async fn info(
         sessions.push(describe(&api, &session));
     }
 
-    let is_current = true;
-    Ok(with_index(request.json(&sessions), next_index(0), is_current))
+    Ok(with_index(request.json(&sessions), next_index(0), Freshness::CURRENT))
 }
 
 /// Returns whether a session of the client's own credential can still take a lock.
@@ -205,7 +213,7 @@ pub(super) async fn is_overdue(
 
 /// Returns the remaining time of a lease below which its session has lapsed, or `None` if the
 /// session lasts as long as its lease.
-fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
+pub(super) fn lapse_threshold(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
     // In `ap`, a server's timer for a lease may be outdated, so its remaining time proves nothing.
     if registry.client.mode() != Mode::Cp {
         return None;
@@ -259,7 +267,18 @@ pub(super) fn invalid_session(id: &impl Display) -> ApiError {
     )
 }
 
-pub(super) fn foreign_session() -> ApiError {
+/// Fails if a write was rejected because of a session, and will be rejected again.
+pub(super) fn check_usable(rejection: &Rejection) -> Result<(), ApiError> {
+    match rejection {
+        Rejection::LeaseForeign => Err(foreign_session()),
+        Rejection::LeaseFull => {
+            Err(ApiError::new(413, "a session locks at most 10,000 keys: create another one"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn foreign_session() -> ApiError {
     ApiError::new(
         403,
         "Permission denied: the session belongs to another credential. Use the access token that \
@@ -274,27 +293,30 @@ fn parse_id(id: &str) -> Result<SessionId, ApiError> {
 
 fn describe(api: &ConsulApi, session: &SessionId) -> Value {
     let SessionSettings { ttl, lock_delay, deletes, .. } = session.settings();
+    let own_node = api.config.node_name.as_str();
     json!({
         "ID": session.to_string(),
         "Name": "",
-        "Node": api.config.node_name,
+        "Node": if session.is_of_node(own_node) { own_node } else { "" },
         "TTL": format!("{}s", ttl.as_secs_f64()),
         "LockDelay": lock_delay.as_nanos() as u64,
         "Behavior": if deletes { "delete" } else { "release" },
         "NodeChecks": [],
         "ServiceChecks": null,
-        "CreateIndex": NEUTRAL_INDEX,
-        "ModifyIndex": NEUTRAL_INDEX,
+        "CreateIndex": NO_INDEX,
+        "ModifyIndex": NO_INDEX,
     })
 }
 
-/// Reads the body of `session/create`. Field names are case-insensitive.
-fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
+/// Reads the settings and the node from the body of `session/create`. Field names are
+/// case-insensitive.
+fn read_body(body: &[u8]) -> Result<(SessionSettings, Option<String>), ApiError> {
     let fields = match body.trim_ascii() {
         [] => Map::new(),
-        body => serde_json::from_slice(body)
-            .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))?,
+        body => parse_as_go::<Option<_>>(body)?.unwrap_or_default(),
     };
+    let node = fields.iter().find(|(field, _)| field.eq_ignore_ascii_case("node"));
+    let node = node.and_then(|(_, value)| value.as_str()).filter(|node| !node.is_empty());
 
     let mut settings = SessionSettings {
         ttl: Duration::ZERO,
@@ -314,7 +336,7 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
              {\"TTL\":\"15s\"}",
         ));
     }
-    Ok(settings)
+    Ok((settings, node.map(str::to_owned)))
 }
 
 /// Applies one field of the body to the settings.
@@ -328,7 +350,7 @@ fn read_setting(
         (_, Value::Null) => {}
         ("ttl" | "behavior", Value::String(text)) if text.is_empty() => {}
 
-        // These are accepted, but a session id has no room to store them.
+        // A session id has no room for a name, and only for a digest of the node.
         ("name" | "node", Value::String(_)) => {}
 
         ("ttl", Value::String(text)) => settings.ttl = duration::parse("TTL", text)?,

@@ -1,7 +1,7 @@
 //! Renders nodes, services and checks in the shapes of Consul's JSON.
 //!
 //! A *node* is a machine, and an *instance* is one registration of a service on a node. Every field
-//! that Consul sends is present, with a neutral value where Quorate has none, because strict
+//! that Consul sends is present, with an empty value where Quorate has none, because strict
 //! clients fail on a missing field.
 
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 use crate::catalog::{CheckSummary, Host, Instance, Standing};
 use crate::health::HealthStatus;
 
-/// The index of things whose changes the agent does not track.
-pub(super) const NEUTRAL_INDEX: u64 = 1;
+/// The empty index, of things whose changes the agent does not track.
+pub(super) const NO_INDEX: u64 = 0;
 /// The id of the check by which Consul reports that a node's agent is alive.
 pub(super) const NODE_CHECK_ID: &str = "serfHealth";
 
@@ -35,8 +35,8 @@ impl Shapes<'_> {
             "Datacenter": self.datacenter,
             "TaggedAddresses": tagged_addresses,
             "Meta": {},
-            "CreateIndex": NEUTRAL_INDEX,
-            "ModifyIndex": NEUTRAL_INDEX,
+            "CreateIndex": NO_INDEX,
+            "ModifyIndex": NO_INDEX,
         })
     }
 
@@ -45,7 +45,7 @@ impl Shapes<'_> {
         let mut service = agent_service(instance);
         service["Proxy"] = json!({ "MeshGateway": {}, "Expose": {} });
         service["Connect"] = json!({});
-        service["CreateIndex"] = NEUTRAL_INDEX.into();
+        service["CreateIndex"] = NO_INDEX.into();
         service["ModifyIndex"] = self.index.into();
         service
     }
@@ -90,7 +90,7 @@ impl Shapes<'_> {
         let instance = if check.is_of_node { None } else { instance };
         let output = match (check.id.as_str(), check.status) {
             (NODE_CHECK_ID, HealthStatus::Passing) => "Agent alive and reachable",
-            (NODE_CHECK_ID, _) => "Agent not live or unreachable",
+            (NODE_CHECK_ID, _) => "Agent not live or unreachable, or its access token rejected",
             _ => "",
         };
         json!({
@@ -105,7 +105,7 @@ impl Shapes<'_> {
             "ServiceTags": instance.map_or(&[][..], |instance| &instance.tags),
             "Type": check.kind,
             "Definition": {},
-            "CreateIndex": NEUTRAL_INDEX.min(self.index),
+            "CreateIndex": NO_INDEX,
             "ModifyIndex": self.index,
         })
     }

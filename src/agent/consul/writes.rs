@@ -1,16 +1,15 @@
 //! `PUT kv` and `DELETE kv`: sets, locks, unlocks and deletes keys (protocol G2).
 //!
-//! The servers know nothing about Consul's rules, so the agent applies them with optimistic
-//! concurrency control:
+//! In `cp`, most writes are one *edit*, which the servers apply to whatever the key is by then
+//! (protocol C27). The others, and all writes in `ap`, use optimistic concurrency control:
 //!
-//! 1. Read the key.
+//! 1. Read the key, or take it from the rejection of the previous command.
 //! 2. Decide what the write does to the key in that state. The result may already be clear, for
 //!    example `false` because another session holds the lock.
-//! 3. Send one command, which succeeds only if the key is still unchanged.
+//! 3. Send one command, which succeeds only if the key is still unchanged. Otherwise start over.
 //!
-//! If another client has changed the key in between, the write starts over. If the outcome of the
-//! command is unknown, the request fails, because a retry could see the first attempt's effect and
-//! wrongly return `false`.
+//! If the outcome of a command is unknown, the request fails, because a retry could see the first
+//! attempt's effect and wrongly return `false`.
 //!
 //! A *foreign* key is a name that was not written through an agent. It is never changed, because
 //! its holder may be `quorate lock`, whose command would then overlap with the next holder's.
@@ -20,15 +19,15 @@ use std::time::Duration;
 
 use axum::extract::State;
 use quorate_api::{
-    Action, Condition, DeleteOutcome, LeaseId, Mode, Name, Outcome, Rejection, Revision,
+    Action, Condition, DeleteOutcome, DeletePrefixBody, LeaseId, Mode, Name, Outcome, PrefixTarget,
+    Rejection, Revision,
 };
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
 use super::api::{ConsulApi, Registry};
 use super::key::{Content, Key, parse_name};
-use super::key_reader::read_key;
-use super::lists::read_page;
+use super::key_reader::{key_of, read_key};
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
@@ -38,8 +37,6 @@ use super::sessions::{self, invalid_session};
 pub(super) const RACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause after a lost race. It is random, so that the writers of a key take turns.
 const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Maximum number of keys in a batch, so that even the longest names fit into one request body.
-const DELETE_BATCH_LEN: usize = 500;
 
 /// A change of one key. For a compare-and-set, `cas` is the `ModifyIndex` that the key must have,
 /// or 0 if the key must be absent.
@@ -81,7 +78,7 @@ pub(super) async fn put(
     let write = match (request.number("cas")?, request.get("acquire"), request.get("release")) {
         (cas, None, None) => KeyWrite::Set { content, cas },
         (None, Some(id), None) => {
-            let session = find_live_session(&registry, id).await?;
+            let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
             KeyWrite::Acquire { content, session }
         }
         (None, None, Some(id)) => match SessionId::parse(id) {
@@ -98,16 +95,6 @@ pub(super) async fn put(
     Ok(request.json(&write.apply(&api, &registry, &name).await?))
 }
 
-/// Returns the session with this id, and fails if it has ended. This is checked before the lock is,
-/// because Patroni creates a new session only after this error, and not after a `false`.
-async fn find_live_session(registry: &Registry<'_>, id: &str) -> Result<SessionId, ApiError> {
-    let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
-    if !sessions::is_alive(registry, &session).await? {
-        return Err(invalid_session(&id));
-    }
-    Ok(session)
-}
-
 /// Handles `DELETE kv/KEY`. With `?recurse`, it deletes all keys with that prefix.
 pub(super) async fn delete(
     State(api): State<Arc<ConsulApi>>,
@@ -122,7 +109,7 @@ pub(super) async fn delete(
         if cas.is_some() {
             return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
         }
-        delete_prefix(&api, &registry, &key).await?;
+        delete_prefix(&registry, key).await?;
         return Ok(request.json(&true));
     }
 
@@ -139,67 +126,142 @@ impl KeyWrite {
         registry: &Registry<'_>,
         name: &Name,
     ) -> Result<bool, ApiError> {
-        let (mut current, _) = read_key(registry, name).await?;
         let deadline = Instant::now() + RACE_TIMEOUT;
+        let mode = registry.client.mode();
+        let mut rejection = None;
+        if mode == Mode::Cp
+            && let Some(condition) = self.condition_without_read()
+        {
+            match self.send(api, registry, &self.edit(name, condition)?).await? {
+                Outcome::Rejected(first) => rejection = Some(first),
+                _ => return Ok(true),
+            }
+        } else if let Self::Acquire { session, .. } = self
+            && !sessions::is_alive(registry, session).await?
+        {
+            // Patroni creates a new session only after this error, and not after a `false`.
+            return Err(invalid_session(session));
+        }
+
         loop {
+            let is_authorised = rejection.is_some();
+            let current = match rejection.take() {
+                Some(Rejection::NotFound | Rejection::RevisionStale { current: None }) => None,
+                Some(
+                    Rejection::NameTaken { current }
+                    | Rejection::NameExists { current }
+                    | Rejection::RevisionStale { current: Some(current) },
+                ) => Some(key_of(registry, current).await?),
+                _ => read_key(registry, name).await?.value,
+            };
+
+            let condition = match &current {
+                Some(key) => Condition::Unchanged(key.revision.clone()),
+                None => Condition::Absent,
+            };
             let action = match self.decide(current.as_ref())? {
-                Step::Store(content, lease) => {
-                    content.register(name, lease.as_ref(), unchanged(current.as_ref()))?
+                Step::Store(..) if mode == Mode::Cp => self.edit(name, condition)?,
+                Step::Store(content, lease) => content.register(name, lease.as_ref(), condition)?,
+                // The fencing token limits the deletion to the value that was read.
+                Step::Delete => {
+                    Action::Unregister { name: name.clone(), token: current.map(|key| key.token) }
                 }
-                Step::Delete => unregister(current.as_ref().expect("it was found")),
-                // Without a command, no server would check that the client may write this key.
                 Step::Respond(result) => {
-                    registry.check_write(name.as_str()).await?;
+                    // Without a command, no server has checked that the client may write this key.
+                    if !is_authorised {
+                        registry.check_write(name.as_str()).await?;
+                    }
                     return Ok(result);
                 }
             };
 
-            // The command is sent at most once, so that a rejection proves that it was not applied.
-            let mut call = Call::execute(registry.client.mode(), &action).at_most_once();
-            if let Self::Release { session, .. } = self
-                && sessions::is_overdue(api, registry, session).await
-            {
-                call = call.after_expiry();
+            match self.send(api, registry, &action).await? {
+                Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before) => {}
+                _ => return Ok(true),
             }
-            let outcome = registry.with_large_values().call(call).await?.value;
-            if self.was_applied(&outcome)? {
-                if let (Self::Acquire { .. }, Outcome::Granted { entry, .. }) = (self, &outcome)
-                    && current.as_ref().is_none_or(|key| key.lease.is_none())
-                    && let Revision::Cp(revision) = entry.revision
-                {
-                    api.recent_lock.record(revision);
-                }
-                return Ok(true);
-            }
-
-            // The command was rejected, usually because another client has changed the key.
             pause_after_race(deadline).await?;
-            (current, _) = read_key(registry, name).await?;
         }
     }
 
-    /// Interprets the outcome of the write's command. Returns false if the write should start over.
-    fn was_applied(&self, outcome: &Outcome) -> Result<bool, ApiError> {
-        match outcome {
-            Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(DeleteOutcome::Now) => {
-                Ok(true)
-            }
-
-            // An acquire has lost its own session. Any other write has used the lease of the key's
-            // lock, and can start over now that this lock is gone.
-            Outcome::Rejected(
-                Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseYielded,
-            ) => match self {
-                Self::Acquire { session, .. } => Err(invalid_session(session)),
-                Self::Set { .. } | Self::Release { .. } | Self::Delete { .. } => Ok(false),
-            },
-            Outcome::Rejected(Rejection::LeaseForeign) => Err(sessions::foreign_session()),
-            Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before) => Ok(false),
-
-            Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
-                Err(ApiError::unexpected(outcome))
-            }
+    pub fn content(&self) -> Option<&Content> {
+        match self {
+            Self::Set { content, .. }
+            | Self::Acquire { content, .. }
+            | Self::Release { content, .. } => Some(content),
+            Self::Delete { .. } => None,
         }
+    }
+
+    /// Returns the condition with which an edit alone does this write, if there is one.
+    pub fn condition_without_read(&self) -> Option<Condition> {
+        match self {
+            Self::Set { cas: Some(0), .. } => Some(Condition::Absent),
+            Self::Set { cas: Some(index), .. } => {
+                index.is_multiple_of(2).then_some(Condition::Unchanged(Revision::Cp(index / 2)))
+            }
+            Self::Delete { cas: Some(_) } => None,
+            // Only the agent knows that a session has lapsed while its lease is alive.
+            Self::Acquire { session, .. } if !session.settings().lingers => None,
+            _ => Some(Condition::Free),
+        }
+    }
+
+    /// Returns the write as an edit. A deletion has no condition.
+    pub fn edit(&self, name: &Name, condition: Condition) -> Result<Action, ApiError> {
+        match self {
+            Self::Set { content, .. } => content.register(name, None, condition),
+            Self::Acquire { content, session } => {
+                content.register(name, Some(&session.lease()), condition)
+            }
+            Self::Release { content, session } => Ok(Action::Register {
+                name: name.clone(),
+                owner: content.owner(None)?,
+                meta: content.to_meta()?,
+                lease: Some(session.lease()),
+                condition,
+            }),
+            Self::Delete { .. } => Ok(Action::Unregister { name: name.clone(), token: None }),
+        }
+    }
+
+    /// Sends the write's command at most once, so that a rejection proves that it was not applied.
+    /// Fails if another attempt cannot help.
+    async fn send(
+        &self,
+        api: &ConsulApi,
+        registry: &Registry<'_>,
+        action: &Action,
+    ) -> Result<Outcome, ApiError> {
+        let mode = registry.client.mode();
+        let mut call = Call::execute(mode, action).at_most_once();
+        if let Self::Release { session, .. } = self
+            && sessions::is_overdue(api, registry, session).await
+        {
+            call = call.after_expiry();
+        }
+        let registry = registry.with_large_values();
+        let outcome = match mode {
+            Mode::Cp => registry.edit(call).await?.value,
+            Mode::Ap => registry.call(call).await?.value,
+        };
+
+        match (self, &outcome) {
+            (Self::Acquire { .. }, Outcome::Granted { entry, .. }) => {
+                if let Revision::Cp(revision) = entry.revision {
+                    api.recent_lock.record(revision);
+                }
+            }
+            // Any other write has used the lease of the key's lock, and can start over without it.
+            (
+                Self::Acquire { session, .. },
+                Outcome::Rejected(
+                    Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseYielded,
+                ),
+            ) => return Err(invalid_session(session)),
+            (_, Outcome::Rejected(rejection)) => sessions::check_usable(rejection)?,
+            _ => {}
+        }
+        Ok(outcome)
     }
 
     /// Applies Consul's rules to the key as it was read. `current` is `None` for a free name.
@@ -258,7 +320,7 @@ fn decide_set<'a>(
 
     // The lease of an ended session remains for its lock delay. Keeping that lease would soon
     // delete the new value, and dropping it would free the lock too early.
-    if key.has_lapsed || !key.exists() {
+    if key.has_lapsed || key.has_ended_with_session() {
         let reason = "not applied: the key's session has expired, and the key will be deleted \
             after its lock delay; try again then";
         return Err(ApiError::new(500, reason));
@@ -294,108 +356,34 @@ fn store<'a>(
     lease: Option<LeaseId>,
 ) -> Result<Step<'a>, ApiError> {
     let owner = content.owner(lease.as_ref())?;
-    let is_stored = current.is_some_and(|key| key.owner == owner);
+    let is_stored = current.is_some_and(|key| key.exists() && key.owner == owner);
     Ok(if is_stored { Step::Respond(true) } else { Step::Store(content, lease) })
 }
 
-/// Returns the condition that a key is still as it was read.
-pub(super) fn unchanged(read: Option<&Key>) -> Condition {
-    read.map_or(Condition::Absent, |key| Condition::Unchanged(key.revision.clone()))
-}
-
-/// Returns the command that deletes a key. The fencing token limits it to the value that was read.
-pub(super) fn unregister(key: &Key) -> Action {
-    Action::Unregister { name: key.name.clone(), token: Some(key.token) }
-}
-
-/// Deletes all keys under a prefix. This is not atomic, so an error says how far it got.
-async fn delete_prefix(
-    api: &ConsulApi,
-    registry: &Registry<'_>,
-    prefix: &str,
-) -> Result<(), ApiError> {
-    // Check the permission first, because a list silently omits the keys that the client may not
-    // read.
-    registry.check_write_prefix(prefix).await?;
-    check_no_foreign_name(api, registry, prefix).await?;
-
+/// Deletes all keys under a prefix, a page at a time. This is not atomic, so an error says how far
+/// it got.
+async fn delete_prefix(registry: &Registry<'_>, prefix: String) -> Result<(), ApiError> {
+    let mut deletion =
+        DeletePrefixBody { target: PrefixTarget::Names, prefix, after: None, dry_run: false };
     let mut deleted = 0;
-    match delete_pages(api, registry, prefix, &mut deleted).await {
-        Ok(()) => Ok(()),
-        Err(error) if deleted == 0 => Err(error),
-        Err(error) => Err(ApiError::new(500, format!("deleted {deleted} keys, and then: {error}"))),
-    }
-}
-
-/// Rejects a prefix with a name that no agent has written, before any of its keys is deleted.
-async fn check_no_foreign_name(
-    api: &ConsulApi,
-    registry: &Registry<'_>,
-    prefix: &str,
-) -> Result<(), ApiError> {
-    let mut after = None;
     loop {
-        let page = read_page(api, registry, prefix, after).await?;
-        reject_foreign(&page.keys)?;
-        after = page.next;
-        if after.is_none() {
+        let page = match registry.edit(Call::delete_prefix(registry.client.mode(), &deletion)).await
+        {
+            Ok(reply) => reply.value,
+            Err(error) if deleted == 0 => return Err(error),
+            Err(error) => {
+                return Err(ApiError::new(
+                    500,
+                    format!("deleted {deleted} keys, and then: {error}"),
+                ));
+            }
+        };
+        deleted += page.count;
+        deletion.after = page.next;
+        if deletion.after.is_none() {
             return Ok(());
         }
     }
-}
-
-fn reject_foreign(keys: &[Key]) -> Result<(), ApiError> {
-    match keys.iter().find(|key| key.is_foreign) {
-        Some(key) => Err(foreign_name(key)),
-        None => Ok(()),
-    }
-}
-
-/// Deletes the keys under a prefix, and counts them in `deleted` even if it then fails.
-async fn delete_pages(
-    api: &ConsulApi,
-    registry: &Registry<'_>,
-    prefix: &str,
-    deleted: &mut usize,
-) -> Result<(), ApiError> {
-    let mut after = None;
-    loop {
-        let mut page = read_page(api, registry, prefix, after).await?;
-        // A foreign name may have appeared since the prefix was checked.
-        reject_foreign(&page.keys)?;
-        page.keys.retain(Key::exists);
-        for keys in page.keys.chunks(DELETE_BATCH_LEN) {
-            delete_batch(api, registry, keys, deleted).await?;
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
-    }
-}
-
-/// Deletes some listed keys with one request, and adds those that are known to be gone to
-/// `deleted`. That includes a key that another client has deleted first.
-async fn delete_batch(
-    api: &ConsulApi,
-    registry: &Registry<'_>,
-    keys: &[Key],
-    deleted: &mut usize,
-) -> Result<(), ApiError> {
-    let actions: Vec<_> = keys.iter().map(unregister).collect();
-    let batch = Call::batch(registry.client.mode(), &actions).at_most_once();
-    let outcomes = registry.call(batch).await?.value;
-    let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(DeleteOutcome::Now);
-    *deleted += outcomes.iter().filter(|outcome| is_deleted(outcome)).count();
-
-    // The remaining keys were written or deleted after they were listed. Delete them one by one.
-    for (key, outcome) in keys.iter().zip(&outcomes) {
-        if !is_deleted(outcome) {
-            KeyWrite::Delete { cas: None }.apply(api, registry, &key.name).await?;
-            *deleted += 1;
-        }
-    }
-    Ok(())
 }
 
 fn foreign_name(Key { name, revision, .. }: &Key) -> ApiError {

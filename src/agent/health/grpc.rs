@@ -31,6 +31,8 @@ pub(super) struct Target<'a> {
     pub port: u16,
     pub service: &'a str,
     pub tls: Option<Arc<ClientConfig>>,
+    /// The name that the certificate must have, if it is not the host.
+    pub server_name: Option<&'a str>,
 }
 
 /// Whether the service is serving, and the name of its status or of the call's error.
@@ -52,7 +54,8 @@ async fn connect_and_call(target: &Target<'_>, to: &[SocketAddr]) -> Result<Verd
 
     let mut config = ClientConfig::clone(config);
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let name = target.host.trim_matches(['[', ']']).to_owned().try_into()?;
+    let name =
+        target.server_name.unwrap_or(target.host.trim_matches(['[', ']'])).to_owned().try_into()?;
     call(target, "https", TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
 }
 
@@ -93,6 +96,13 @@ impl tower_service::Service<Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(self.0.send_request(request))
+        let sending = self.0.send_request(request);
+        Box::pin(async move {
+            // A server announces its compression even if it compresses no message. As in Go, only a
+            // compressed message is an error.
+            let mut response = sending.await?;
+            response.headers_mut().remove("grpc-encoding");
+            Ok(response)
+        })
     }
 }

@@ -4,6 +4,7 @@
 //! healthy. The definitions of checks are often written for Consul, so a probe accepts Consul's
 //! forms of addresses, and interprets status codes as Consul does.
 
+use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -51,6 +52,9 @@ pub struct GrpcProbe {
     pub target: String,
     pub uses_tls: bool,
     pub verifies_certificate: bool,
+    /// The name that the certificate must have, if it is not the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_name: Option<String>,
 }
 
 /// The request of an HTTP probe. A user and a password in the URL become basic authentication.
@@ -61,6 +65,9 @@ pub struct HttpProbe {
     pub headers: Vec<(String, String)>,
     pub body: String,
     pub verifies_certificate: bool,
+    /// The name that the certificate must have, if it is not the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_name: Option<String>,
     pub redirects: Redirects,
 }
 
@@ -184,7 +191,8 @@ impl GrpcProbe {
         let (address, service) = self.target.split_once('/').unwrap_or((&self.target, ""));
         let (host, port) = parse_address(address)?;
         let access = self.uses_tls.then(|| tls_access(self.verifies_certificate)).transpose()?;
-        Ok(grpc::Target { host, port, service, tls: access.and_then(|it| it.tls_config()) })
+        let tls = access.and_then(|it| it.tls_config());
+        Ok(grpc::Target { host, port, service, tls, server_name: self.server_name.as_deref() })
     }
 }
 
@@ -262,10 +270,18 @@ impl HttpProbe {
             "https" => tls_access(self.verifies_certificate)?,
             _ => Access::default(),
         };
-        let client = ServerClient::with_access(&url.origin().ascii_serialization(), &access)
-            .map_err(|error| InvalidProbe::Url(error.to_string()))?;
+        let invalid = |error: &dyn Display| InvalidProbe::Url(error.to_string());
 
-        Ok((client, self.build_request(url)?))
+        // The client's host is only the name in the certificate, because it is given its addresses.
+        let mut request = self.build_request(url)?;
+        let mut origin = url.clone();
+        if let Some(name) = self.server_name.as_deref().filter(|_| url.scheme() == "https") {
+            origin.set_host(Some(name)).map_err(|error| invalid(&error))?;
+            let host = HeaderValue::from_str(&url[Position::BeforeHost..Position::AfterPort]);
+            request.headers_mut().entry(HOST).or_insert(host.map_err(|error| invalid(&error))?);
+        }
+        let client = ServerClient::with_access(&origin.origin().ascii_serialization(), &access);
+        Ok((client.map_err(|error| invalid(&error))?, request))
     }
 
     fn build_request(&self, url: &Url) -> Result<Request<Full<Bytes>>, InvalidProbe> {
@@ -396,6 +412,7 @@ mod tests {
                 headers: Vec::new(),
                 body: String::new(),
                 verifies_certificate: false,
+                server_name: None,
                 redirects: Redirects::Follow,
             };
             assert_eq!(probe.parse_url().ok().as_ref().map(Url::as_str), expected, "{url}");

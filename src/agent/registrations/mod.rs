@@ -9,10 +9,12 @@
 //! - [`table`]: all registrations, and the rules for changing them. It does no I/O
 //! - [`mod@file`]: the table on disk
 //! - [`publisher`]: the memberships of one access token, under one lease
+//! - [`leftovers`]: the memberships that an earlier lease of this machine has left behind
 //! - [`registrar`]: the shared table, and its background tasks
 
 mod check;
 mod file;
+mod leftovers;
 mod permissions;
 mod publisher;
 mod registrar;
@@ -26,6 +28,7 @@ pub(crate) use self::check::{
     CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX,
 };
 pub(crate) use self::file::{RegistrationFile, SavedRegistrations, default_path};
+pub(crate) use self::leftovers::delete_leftovers;
 pub(crate) use self::permissions::{RegistrationError, Requester};
 pub(crate) use self::registrar::Registrar;
 pub(crate) use self::registration::{LocalRegistration, ServiceDefinition};

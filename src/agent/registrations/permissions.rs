@@ -32,12 +32,18 @@ pub(crate) enum RegistrationError {
     #[error("unknown check ID {0:?}: register the check with this agent first")]
     UnknownCheck(String),
     #[error(
+        "the service {0:?} is not listed, because the servers reject the access token that \
+         registered it: register it again"
+    )]
+    Suspended(String),
+    #[error(
         "CheckID {0:?} does not have associated TTL: only the status of a TTL check can be set"
     )]
     NotTtl(String),
     #[error(
         "the service {0} does not fit into a member of a group, because {1}. Shorten its tags, \
-         metadata or checks. All service ids with one name, address and port share a member"
+         metadata or checks. All service ids with one name, address and port share a member, so \
+         give each instance its own port"
     )]
     TooLarge(Group, IdentError),
     #[error(

@@ -50,8 +50,8 @@ const CONFIRM_PERIOD: Duration = Duration::from_secs(6);
 pub(crate) struct Registrar {
     /// A client of the registry that holds services.
     pub client: Client,
-    config: Config,
-    catalog: Arc<Catalog>,
+    pub(super) config: Config,
+    pub(super) catalog: Arc<Catalog>,
     table: Mutex<RegistrationTable>,
     /// The number of changes so far. It is raised while the table is locked.
     version: watch::Sender<u64>,

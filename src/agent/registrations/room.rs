@@ -10,7 +10,8 @@
 //!   metadata has a maximum size.
 //! - The *quota*: each access token may use only a part of the agent's memory.
 //!
-//! An id is *failing* if one of its checks is critical. Failing ids are evicted first.
+//! An id is *failing* if one of its checks is critical. Failing ids are evicted first. Any other id
+//! is evicted only by one with the same port, on which only one of them can be listening.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -58,9 +59,22 @@ impl<'a> EvictionPlan<'a> {
     }
 
     /// Evicts ids of the registration's member, until the member is small enough for the registry.
-    pub fn fit_member(mut self) -> Result<Self, RegistrationError> {
+    pub fn fit_member(self) -> Result<Self, RegistrationError> {
+        self.shrink_member(is_leftover)
+    }
+
+    /// Works like [`fit_member`](Self::fit_member) for a member that would otherwise be unlisted
+    /// with all its ids.
+    pub fn rescue_member(self) -> Result<Self, RegistrationError> {
+        self.shrink_member(shares_member)
+    }
+
+    fn shrink_member(
+        mut self,
+        may_go: fn(&LocalRegistration, &LocalRegistration) -> bool,
+    ) -> Result<Self, RegistrationError> {
         while let Err(error) = self.check_size() {
-            let Some(victim) = self.choose_victim(|other| shares_member(self.row, other)) else {
+            let Some(victim) = self.choose_victim(|other| may_go(self.row, other)) else {
                 return Err(error);
             };
             self.evicted.insert(victim);
@@ -78,7 +92,7 @@ impl<'a> EvictionPlan<'a> {
             let victim = self.choose_victim(|other| {
                 let may_lose_ids =
                     other.scope() == self.row.scope() || Some(other.scope()) == crash_looping;
-                shares_member(self.row, other) || (is_failing(other) && may_lose_ids)
+                is_leftover(self.row, other) || (is_failing(other) && may_lose_ids)
             });
 
             let Some(victim) = victim else { return Err(error) };
@@ -223,6 +237,12 @@ fn may_evict(row: &LocalRegistration, other: &LocalRegistration) -> bool {
 
     // A provisional registration must not displace an authorised one (protocol G7).
     other.token == row.token && other.is_provisional == row.is_provisional
+}
+
+/// Returns whether another id of a registration's member stands for no working instance of its own.
+fn is_leftover(row: &LocalRegistration, other: &LocalRegistration) -> bool {
+    let has_port = other.service.as_ref().is_some_and(|service| service.port != 0);
+    shares_member(row, other) && (has_port || is_failing(other))
 }
 
 fn shares_member(row: &LocalRegistration, other: &LocalRegistration) -> bool {

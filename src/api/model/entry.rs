@@ -46,6 +46,22 @@ pub struct Entry {
     pub hidden: bool,
     /// `cp`: true if the entry's lease has ended, and only [lingers](crate::LeaseTerms).
     pub lingering: bool,
+    /// `cp`: the counters of a name that was written by an [`Edit`](crate::Edit).
+    pub counters: Option<Box<Counters>>,
+}
+
+/// What a value has counted since its first edit. Any other new grant of the name discards that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counters {
+    /// The revision that created the value.
+    pub created: u64,
+    /// The number of times that a lease has locked the value.
+    pub locks: u64,
+}
+
+impl Counters {
+    /// The mark of a value that was deleted while its lease lingers, and only keeps its name taken.
+    pub const DELETED: Self = Self { created: 0, locks: 0 };
 }
 
 impl Entry {

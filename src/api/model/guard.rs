@@ -9,14 +9,15 @@
 //! | Alice's lease expires, and Bob gets token 9 | | |
 //! | `progress` is 2, by Alice | `scheduler` has token 7 | rejected |
 
-use super::entry::Entry;
 use super::ident::Name;
 use super::token::{Revision, Token};
 
 /// Maximum number of guards of one write.
 pub const GUARDS_MAX: usize = 1_000;
+/// Maximum number of names under all guarded prefixes of one write. With more, the guards fail.
+pub const GUARDED_NAMES_MAX: usize = 10_000;
 
-/// A condition on a name, without which a write in `cp` is not applied.
+/// A condition on names, without which a write in `cp` is not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Guard {
     /// The name has this fencing token, and its lease has not ended.
@@ -25,21 +26,18 @@ pub enum Guard {
     Revision(Name, Revision),
     /// The name is free.
     Absent(Name),
+    /// The prefix has exactly this many names, none of which has changed after this revision. A
+    /// list provides both numbers. Only a batch takes this guard.
+    #[allow(missing_docs, reason = "the variant describes its fields")]
+    Prefix { prefix: String, count: u64, revision: Revision },
 }
 
 impl Guard {
-    /// Returns the name that the guard is about.
-    pub fn name(&self) -> &Name {
-        let (Self::Token(name, _) | Self::Revision(name, _) | Self::Absent(name)) = self;
-        name
-    }
-
-    /// Returns whether the guard holds if its name has this entry.
-    pub fn holds(&self, current: Option<&Entry>) -> bool {
+    /// Returns the name that the guard is about, unless it is about a prefix.
+    pub fn name(&self) -> Option<&Name> {
         match self {
-            Self::Token(_, token) => current.is_some_and(|entry| entry.is_current(*token)),
-            Self::Revision(_, revision) => current.is_some_and(|entry| entry.revision == *revision),
-            Self::Absent(_) => current.is_none(),
+            Self::Token(name, _) | Self::Revision(name, _) | Self::Absent(name) => Some(name),
+            Self::Prefix { .. } => None,
         }
     }
 }

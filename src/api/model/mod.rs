@@ -12,6 +12,7 @@
 //! - [`epoch`]: the order of the attempts of writes under a lease
 //! - [`event`]: what a watch reports
 //! - [`history`]: the past holders of a name
+//! - [`value`]: names that store data for many writers
 //! - [`message`]: what is sent to owners and members
 //! - [`call`]: consistency levels, watch options, and failure reasons
 //! - [`committed`]: decoding data from the log
@@ -39,3 +40,4 @@ pub mod message;
 pub mod outcome;
 pub mod query;
 pub mod token;
+pub mod value;

@@ -92,6 +92,8 @@ pub enum Rejection {
     Queued { current: Entry },
     /// The write's [guard](crate::Guard) on this name does not hold.
     GuardFailed { name: Name, current: Option<Entry> },
+    /// One of the write's guards on a prefix does not hold.
+    PrefixChanged,
     /// Another command of the same guarded batch was rejected. A client gets only that rejection.
     Aborted,
     /// The lease has [terms](crate::LeaseTerms), and would have too many entries for them.

@@ -41,11 +41,11 @@ use crate::model::token::Revision;
 #[serde(deny_unknown_fields)]
 pub struct BatchBody<'a> {
     /// 1 to 1,000 commands, applied in order. A rejected command does not stop the others. If any
-    /// command is malformed, none is applied.
+    /// command is malformed, none is applied. With guards there may be none, to only check those.
     #[serde(borrow)]
     #[cfg_attr(
         feature = "openapi",
-        schema(value_type = Vec<CommandBody<'a>>, min_items = 1, max_items = 1_000)
+        schema(value_type = Vec<CommandBody<'a>>, max_items = 1_000)
     )]
     pub commands: Vec<&'a RawValue>,
     /// `cp`: with this field, even if it is empty, the batch is a transaction. If a guard does not

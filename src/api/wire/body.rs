@@ -21,7 +21,7 @@ use serde_json::value::RawValue;
 
 use super::error::DecodeError;
 use super::json::{NumberText, is_false, rfc3339};
-use crate::model::entry::{Entry, Holder, UnixMillis};
+use crate::model::entry::{Counters, Entry, Holder, UnixMillis};
 use crate::model::ident::{Meta, Mode};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner};
 
@@ -83,6 +83,15 @@ pub struct EntryBody<'a> {
     /// `cp`: true if the entry's lease has ended, and only lingers.
     #[serde(default, skip_serializing_if = "is_false")]
     pub lingering: bool,
+    /// `cp`: for a name that was written with `edit`, the revision that created it. It is 0 if the
+    /// name was deleted, and only stays taken while its lease lingers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub created: Option<Cow<'a, str>>,
+    /// `cp`: for a name that was written with `edit`, the number of times that it was locked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub locks: Option<u64>,
     /// `ap` registration responses only. A grant from the other side of a partition, which this
     /// grant hides.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
@@ -125,6 +134,8 @@ impl<'a> EntryBody<'a> {
             joined_at: None,
             hidden: entry.hidden,
             lingering: entry.lingering,
+            created: entry.counters.as_ref().map(|it| it.created.to_string().into()),
+            locks: entry.counters.as_ref().map(|it| it.locks),
             hides: None,
         };
 
@@ -165,6 +176,13 @@ impl<'a> EntryBody<'a> {
             _ => return Err(DecodeError::NoHolder),
         };
 
+        let counters = match (&self.created, self.locks) {
+            (Some(created), Some(locks)) => {
+                Some(Box::new(Counters { created: serde_json::from_str(created)?, locks }))
+            }
+            _ => None,
+        };
+
         Ok(Entry {
             holder,
             meta: if self.meta_omitted { Meta::omitted() } else { self.meta.get().parse()? },
@@ -175,6 +193,7 @@ impl<'a> EntryBody<'a> {
             since,
             hidden: self.hidden,
             lingering: self.lingering,
+            counters,
         })
     }
 
@@ -284,7 +303,8 @@ pub struct ProblemBody<'a> {
     /// The number of holders and waiters ahead in the queue of a semaphore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead: Option<u64>,
-    /// The name whose guard does not hold. `current` is the entry of that name.
+    /// The name whose guard does not hold. `current` is the entry of that name. Absent for a guard
+    /// on a prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<Cow<'a, str>>,
     /// The index of the command whose rejection has stopped a guarded batch.

@@ -14,7 +14,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::ident::Name;
+use crate::model::ident::{Mode, Name};
 use crate::model::token::{Position, Revision};
 
 /// The names that a change check is about.
@@ -47,6 +47,11 @@ pub struct ChangedBody {
     /// A digest of the prefixes that the client may read. If it differs from the digest in the
     /// previous check, a list may differ even though no name has changed.
     pub scope: String,
+    /// With `list=true`, the names that have changed. Absent if the server does not know them all,
+    /// or if they are more than 1,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub names: Option<Vec<String>>,
 }
 
 impl ChangedBody {
@@ -72,6 +77,15 @@ impl ChangedBody {
                     _ => false,
                 }
             }
+        }
+    }
+
+    /// Returns whether a check that was sent after this one's response has reached its position.
+    pub fn precedes_check(&self, mode: Mode, later: &Self) -> bool {
+        let (Some(own), Some(later)) = (&self.position, &later.position) else { return false };
+        match mode {
+            Mode::Cp => Position::parse(mode, later).is_ok_and(|it| self.precedes(&it.revision)),
+            Mode::Ap => incarnation_of(own).is_some_and(|it| incarnation_of(later) == Some(it)),
         }
     }
 }

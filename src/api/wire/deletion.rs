@@ -23,8 +23,8 @@ pub enum PrefixTarget {
 pub struct DeletePrefixBody {
     /// The kind of entries to delete.
     pub target: PrefixTarget,
-    /// A prefix of 1 to 512 bytes.
-    #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 512))]
+    /// A prefix of at most 512 bytes. It may be empty only with `edit`.
+    #[cfg_attr(feature = "openapi", schema(max_length = 512))]
     pub prefix: String,
     /// The `next` of the previous page.
     pub after: Option<String>,

@@ -20,6 +20,7 @@ use super::json::bytes;
 use crate::model::ident::{Group, Meta};
 
 const GROUP_LABEL: &str = "__meta_quorate_group";
+const HIDDEN_LABEL: &str = "__meta_quorate_hidden";
 const META_LABEL_PREFIX: &str = "__meta_quorate_meta_";
 /// The JSON around a target: two quotes and a comma.
 const TARGET_BYTES: usize = 3;
@@ -33,13 +34,14 @@ pub struct PrometheusTargetGroup {
     /// Members, as HOST:PORT.
     targets: Vec<String>,
     /// `__meta_quorate_group`, and `__meta_quorate_meta_KEY` for each key of the members' metadata.
+    /// Hidden members, such as failing instances, also have `__meta_quorate_hidden`.
     labels: BTreeMap<String, String>,
 }
 
-/// The members of one group, grouped by their metadata.
+/// The members of one group, grouped by their metadata, and by whether they are hidden.
 pub struct PrometheusTargets {
     group: Group,
-    by_meta: BTreeMap<Meta, PrometheusTargetGroup>,
+    by_meta: BTreeMap<(Meta, bool), PrometheusTargetGroup>,
 }
 
 impl PrometheusTargets {
@@ -50,17 +52,18 @@ impl PrometheusTargets {
 
     /// Adds a member as a target, unless it is not of the form `HOST:PORT`. Returns about how many
     /// bytes of JSON were added, so that the caller can limit the size of the response.
-    pub fn add(&mut self, member: &str, meta: &Meta) -> usize {
+    pub fn add(&mut self, member: &str, meta: &Meta, is_hidden: bool) -> usize {
         if split_address(member).is_none() {
             return 0;
         }
 
         // Members with equal metadata share their labels, so only the first of them adds those.
         let mut added_bytes = member.len() + TARGET_BYTES;
-        let target_group = match self.by_meta.entry(meta.clone()) {
+        let target_group = match self.by_meta.entry((meta.clone(), is_hidden)) {
             Entry::Occupied(existing) => existing.into_mut(),
             Entry::Vacant(vacant) => {
-                let labels = labels(&self.group, meta);
+                let mut labels = labels(&self.group, meta);
+                labels.extend(is_hidden.then(|| (HIDDEN_LABEL.to_owned(), true.to_string())));
                 let label_bytes: usize =
                     labels.iter().map(|(name, value)| name.len() + value.len()).sum();
                 added_bytes += TARGET_GROUP_BYTES + label_bytes;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json::is_false;
 use crate::model::guard::{GUARDS_MAX, Guard};
-use crate::model::ident::{IdentError, Mode, Name};
+use crate::model::ident::{IdentError, Mode};
 use crate::model::token::{Revision, Token};
 
 /// The reason why the guards of a write are invalid.
@@ -16,9 +16,12 @@ pub enum InvalidGuard {
     /// A name, fencing token or revision is invalid.
     #[error("{0}")]
     Ident(#[from] IdentError),
-    /// The guard on this name has no condition, or several.
-    #[error("the guard on {:?} needs exactly one of token, revision and absent: true", .0.as_str())]
-    Condition(Name),
+    /// A guard has no condition, or several.
+    #[error(
+        "a guard needs a name with exactly one of token, revision and absent: true, or else a \
+         prefix with count and revision"
+    )]
+    Condition,
     /// The write has more than [`GUARDS_MAX`] guards.
     #[error("a write may have at most {GUARDS_MAX} guards")]
     TooMany,
@@ -30,19 +33,26 @@ pub enum InvalidGuard {
     InAp,
 }
 
-/// A condition on a name. It has exactly one of `token`, `revision` and `absent`, and needs the
-/// permission to read the name.
+/// A condition on a name, with exactly one of `token`, `revision` and `absent`. In a batch, it may
+/// instead have `prefix`, `count` and `revision`. It needs the permission to read those names.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GuardBody<'a> {
     /// The name that the guard is about.
-    #[serde(borrow)]
-    pub name: Cow<'a, str>,
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Cow<'a, str>>,
+    /// The prefix of the names that the guard is about.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Cow<'a, str>>,
+    /// The number of names that the prefix must have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
     /// The fencing token that the name must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Cow<'a, str>>,
-    /// The revision at which the name's entry must have last changed.
+    /// The revision at which the name's entry must have last changed, or after which no name with
+    /// the prefix may have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Cow<'a, str>>,
     /// True if the name must be free.
@@ -63,25 +73,38 @@ impl GuardBody<'_> {
     }
 
     fn parse(&self) -> Result<Guard, InvalidGuard> {
-        let name = self.name.parse()?;
-        match (&self.token, &self.revision, self.absent) {
-            (Some(token), None, false) => Ok(Guard::Token(name, Token::parse(Mode::Cp, token)?)),
-            (None, Some(revision), false) => {
-                Ok(Guard::Revision(name, Revision::parse(Mode::Cp, revision)?))
+        let token = self.token.as_ref().map(|it| Token::parse(Mode::Cp, it)).transpose()?;
+        let revision =
+            self.revision.as_ref().map(|it| Revision::parse(Mode::Cp, it)).transpose()?;
+
+        match ((&self.name, &self.prefix, self.count), (token, revision, self.absent)) {
+            ((Some(name), None, None), (Some(token), None, false)) => {
+                Ok(Guard::Token(name.parse()?, token))
             }
-            (None, None, true) => Ok(Guard::Absent(name)),
-            _ => Err(InvalidGuard::Condition(name)),
+            ((Some(name), None, None), (None, Some(revision), false)) => {
+                Ok(Guard::Revision(name.parse()?, revision))
+            }
+            ((Some(name), None, None), (None, None, true)) => Ok(Guard::Absent(name.parse()?)),
+            ((None, Some(prefix), Some(count)), (None, Some(revision), false)) => {
+                Ok(Guard::Prefix { prefix: prefix.to_string(), count, revision })
+            }
+            _ => Err(InvalidGuard::Condition),
         }
     }
 }
 
 impl<'a> From<&'a Guard> for GuardBody<'a> {
     fn from(guard: &'a Guard) -> Self {
-        let mut body = Self { name: guard.name().as_str().into(), ..Self::default() };
+        let mut body = Self { name: guard.name().map(|it| it.as_str().into()), ..Self::default() };
         match guard {
             Guard::Token(_, token) => body.token = Some(token.to_string().into()),
             Guard::Revision(_, revision) => body.revision = Some(revision.to_string().into()),
             Guard::Absent(_) => body.absent = true,
+            Guard::Prefix { prefix, count, revision } => {
+                body.prefix = Some(prefix.into());
+                body.count = Some(*count);
+                body.revision = Some(revision.to_string().into());
+            }
         }
         body
     }

@@ -21,7 +21,9 @@ pub fn rejection_code(rejection: &Rejection) -> Code {
         Rejection::LeaseForeign => Code::LeaseForeign,
         Rejection::EpochStale { .. } => Code::EpochStale,
         Rejection::Queued { .. } => Code::Queued,
-        Rejection::GuardFailed { .. } | Rejection::Aborted => Code::GuardFailed,
+        Rejection::GuardFailed { .. } | Rejection::PrefixChanged | Rejection::Aborted => {
+            Code::GuardFailed
+        }
     }
 }
 
@@ -38,9 +40,10 @@ pub(super) fn code_rejection(
     let rejection = match code {
         Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
         Code::Queued => Rejection::Queued { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::GuardFailed => {
-            Rejection::GuardFailed { name: guard.unwrap_or_default().parse()?, current }
-        }
+        Code::GuardFailed => match guard {
+            Some(name) => Rejection::GuardFailed { name: name.parse()?, current },
+            None => Rejection::PrefixChanged,
+        },
         Code::NotFound => Rejection::NotFound,
         Code::TokenStale => Rejection::TokenStale { current },
         Code::RevisionStale => Rejection::RevisionStale { current },

@@ -11,12 +11,13 @@
 //! | lease | empty if there is none |
 //! | node, time | the time is in milliseconds since 1970 |
 //! | metadata | JSON, or empty if it is omitted |
+//! | created, locks | only for a name that has counters |
 //!
 //! A reader ignores further flags and columns. A list ends with an empty line, so that a reader
 //! notices a list that was cut off, even through a proxy that does not pass the error on.
 
 use super::error::DecodeError;
-use crate::model::entry::{Entry, Holder, UnixMillis};
+use crate::model::entry::{Counters, Entry, Holder, UnixMillis};
 use crate::model::ident::{Meta, Mode};
 use crate::model::token::{Revision, Token};
 
@@ -84,6 +85,10 @@ fn write_row(text: &mut String, entry: &Entry) {
     push(digits.format(entry.node));
     push(digits.format(entry.since.0));
     push(if entry.meta.is_omitted() { "" } else { entry.meta.as_str() });
+    if let Some(counters) = &entry.counters {
+        push(digits.format(counters.created));
+        push(digits.format(counters.locks));
+    }
     text.push('\n');
 }
 
@@ -104,6 +109,8 @@ pub(super) fn read_row(mode: Mode, row: &str) -> Result<Entry, DecodeError> {
     let node = next()?.parse().or(Err(DecodeError::Row))?;
     let since = next()?.parse().or(Err(DecodeError::Row))?;
     let meta = next()?;
+    let mut number = || columns.next()?.parse().ok();
+    let counters = number().zip(number()).map(|(created, locks)| Counters { created, locks });
 
     Ok(Entry {
         holder,
@@ -115,6 +122,7 @@ pub(super) fn read_row(mode: Mode, row: &str) -> Result<Entry, DecodeError> {
         since: UnixMillis(since),
         hidden: flags.contains('h'),
         lingering: flags.contains('l'),
+        counters: counters.map(Box::new),
     })
 }
 
@@ -160,7 +168,7 @@ mod tests {
 
     const LIST: &str = "n\t a\u{2028}é\tw 1\t5\t\t\t1\t1700000000000\t{}\n\
         mhl\tweb\tw2\t6\t9\tlease\t2\t7\t{\"a\":\"\\t\\n\"}\n\
-        nl\tlarge\tw3\t7\t\t\t3\t8\t\n\n";
+        nl\tlarge\tw3\t7\t\t\t3\t8\t\t4\t2\n\n";
 
     fn decode(chunks: &[&[u8]]) -> Result<Vec<Entry>, DecodeError> {
         let mut decoder = RowDecoder::default();

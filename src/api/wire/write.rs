@@ -156,6 +156,7 @@ impl<'a> Problem<'a> {
             | Rejection::GuardFailed { current, .. } => current.as_ref(),
             Rejection::NotFound
             | Rejection::Aborted
+            | Rejection::PrefixChanged
             | Rejection::LeaseUnknown
             | Rejection::LeaseExpired
             | Rejection::LeaseTaken
@@ -177,6 +178,10 @@ impl<'a> Problem<'a> {
             Rejection::GuardFailed { .. } => Some(
                 "nothing was applied, because the name in `guard` has changed; if you held that \
                  name, you have lost it, so stop working under it",
+            ),
+            Rejection::PrefixChanged => Some(
+                "nothing was applied, because the names under a guarded prefix have changed, or \
+                 are more than 10,000 in all; list them again",
             ),
             Rejection::MemberLeased { .. } => Some(
                 "let the process that holds the member change it, or pass the member's lease; to \

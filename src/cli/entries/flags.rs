@@ -86,7 +86,8 @@ fn split_guard(text: &str) -> Result<(String, String), &'static str> {
 impl GuardArgs {
     /// Returns the guards, or `None` if there are none.
     pub fn parse(&self, mode: Mode) -> Result<Option<Vec<Guard>>, UsageError> {
-        let about = |name: &str| GuardBody { name: name.to_owned().into(), ..GuardBody::default() };
+        let about =
+            |name: &str| GuardBody { name: Some(name.to_owned().into()), ..GuardBody::default() };
         let mut bodies = Vec::new();
         for (name, token) in &self.tokens {
             bodies.push(GuardBody { token: Some(token.into()), ..about(name) });

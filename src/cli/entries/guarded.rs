@@ -86,7 +86,7 @@ fn names_to_condition<'a>(guards: &[Guard], actions: &'a [Action]) -> BTreeSet<&
         Action::Register { name, .. } | Action::Unregister { name, .. } => Some(name),
         _ => None,
     });
-    let unguarded = written.filter(|name| guards.iter().all(|guard| guard.name() != *name));
+    let unguarded = written.filter(|name| guards.iter().all(|guard| guard.name() != Some(*name)));
     unguarded.take(GUARDS_MAX.saturating_sub(guards.len())).collect()
 }
 

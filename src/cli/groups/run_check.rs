@@ -211,6 +211,7 @@ fn parse_probe(url: &str) -> Result<HealthProbe, &'static str> {
     let probe = match url.strip_prefix("tcp://") {
         Some(address) => HealthProbe::Tcp(address.to_owned()),
         None => HealthProbe::Http(HttpProbe {
+            server_name: None,
             url: url.to_owned(),
             method: "GET".to_owned(),
             headers: Vec::new(),

@@ -22,6 +22,7 @@ use quorate_api::{Action, Code, FailureOutcome, Mode, Name, Query, batch, read};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::access::AccessToken;
 use super::connection::Response;
 use super::options::{CallOptions, deadline_in};
 use super::request::{self, EPOCH, PreparedRequest};
@@ -99,6 +100,8 @@ fn written_key(action: &Action) -> Option<[&str; 2]> {
 /// Everything that the attempts of a queue have in common, and that applies to a whole batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct QueueKey {
+    /// The access token that replaces the client's own.
+    token: Option<AccessToken>,
     route: BatchRoute,
     /// The timeout, in multiples of [`TIMEOUT_STEP_MS`].
     timeout_steps: u128,
@@ -110,6 +113,8 @@ enum BatchRoute {
     /// it could apply a write that its caller has abandoned (protocol C6).
     Write {
         epoch: Option<String>,
+        /// The parameter that makes the writes edits, or an empty text.
+        edit: String,
     },
     /// `parameters` and `headers` are those of the single lookups, without the timeout.
     Lookup {
@@ -122,7 +127,12 @@ enum BatchRoute {
 
 impl QueueKey {
     /// Returns the queue of a request, or `None` if the request has to be sent alone.
-    fn of(batchable: Batchable, request: &PreparedRequest, timeout: Duration) -> Option<Self> {
+    fn of(
+        batchable: Batchable,
+        request: &PreparedRequest,
+        token: Option<&AccessToken>,
+        timeout: Duration,
+    ) -> Option<Self> {
         if timeout < TIMEOUT_MIN || request.path.len() + request.body.len() > REQUEST_BYTES_MAX {
             return None;
         }
@@ -140,8 +150,9 @@ impl QueueKey {
             Batchable::Write(_) => {
                 let is_condition =
                     |text: &str| text.starts_with("token=") || text.starts_with("takeover=");
-                if !parameters.split('&').skip(1).all(is_condition) {
-                    return None;
+                let mut edit = String::new();
+                for option in parameters.split('&').skip(1).filter(|it| !is_condition(it)) {
+                    edit = option.starts_with("edit=").then(|| format!("&{option}"))?;
                 }
 
                 let mut epoch = None;
@@ -152,12 +163,12 @@ impl QueueKey {
                         return None;
                     }
                 }
-                BatchRoute::Write { epoch }
+                BatchRoute::Write { epoch, edit }
             }
         };
 
         let timeout_steps = (timeout.as_millis() + TIMEOUT_STEP_MS / 2) / TIMEOUT_STEP_MS;
-        Some(Self { route, timeout_steps })
+        Some(Self { token: token.cloned(), route, timeout_steps })
     }
 }
 
@@ -171,9 +182,9 @@ impl BatchRoute {
         };
 
         match self {
-            Self::Write { epoch } => {
+            Self::Write { epoch, edit } => {
                 let headers = Vec::from_iter(epoch.clone().map(|epoch| (EPOCH, epoch)));
-                PreparedRequest { headers, ..post("/v1/cp/batch".to_owned(), "", "commands") }
+                PreparedRequest { headers, ..post("/v1/cp/batch".to_owned(), edit, "commands") }
             }
             Self::Lookup { mode, parameters, headers } => {
                 let request = post(format!("/v1/{mode}/lookup"), parameters, "names");
@@ -203,7 +214,7 @@ impl BatchRoute {
     }
 }
 
-/// The queues of one server and one access token.
+/// The queues of one server and one client.
 ///
 /// - A queue exists while it has a request. Each request has one [`CountedRequest`], whose drop
 ///   counts it as ended, also after a cancellation.
@@ -295,6 +306,7 @@ pub(super) trait BatchServer: Clone + Send + Sync + 'static {
     fn send(
         &self,
         request: PreparedRequest,
+        token: Option<&AccessToken>,
         options: &CallOptions,
     ) -> impl Future<Output = Result<Response, CommandError>> + Send;
 }
@@ -306,12 +318,13 @@ impl BatchQueues {
         server: &impl BatchServer,
         batchable: Batchable<'_>,
         mut request: PreparedRequest,
+        token: Option<&AccessToken>,
         options: &CallOptions,
     ) -> Result<Response, CommandError> {
         let deadline = deadline_in(options.timeout);
         let mut options = options.clone();
 
-        let key = QueueKey::of(batchable, &request, options.timeout);
+        let key = QueueKey::of(batchable, &request, token, options.timeout);
         let place = key.map(|key| self.enter(server, key, batchable, deadline, &options));
         let _counted = match place {
             None => None,
@@ -333,7 +346,7 @@ impl BatchQueues {
                 None
             }
         };
-        server.send(request, &options).await
+        server.send(request, token, &options).await
     }
 
     /// Decides how an attempt is sent.
@@ -347,6 +360,8 @@ impl BatchQueues {
     ) -> QueuePlace {
         let mut queues = self.queues.lock();
         let queue = queues.entry(key.clone()).or_default();
+        // No caller of an edit watches from its revision, so a batch may repeat their names.
+        let is_edit = matches!(&key.route, BatchRoute::Write { edit, .. } if !edit.is_empty());
         let counted = || CountedRequest { owner: self.clone(), key };
         if queue.requests < SINGLE_REQUESTS_MAX {
             queue.requests += 1;
@@ -357,8 +372,10 @@ impl BatchQueues {
         let attempt = BatchedAttempt {
             item: batchable.item(),
             key: match batchable {
-                Batchable::Write(action) => written_key(action).map(|key| key.map(str::to_owned)),
-                Batchable::Lookup(..) | Batchable::Probe => None,
+                Batchable::Write(it) if !is_edit => {
+                    written_key(it).map(|key| key.map(str::to_owned))
+                }
+                Batchable::Write(_) | Batchable::Lookup(..) | Batchable::Probe => None,
             },
             deadline,
             connect_timeout: options.connect_timeout,
@@ -422,7 +439,7 @@ impl BatchQueues {
         } else {
             tokio::select! {
                 biased;
-                response = server.send(request, &options) => response,
+                response = server.send(request, counted.key.token.as_ref(), &options) => response,
                 () = all_cancelled(&mut attempts) => return,
             }
         };

@@ -4,8 +4,8 @@
 //! the response, and a [`Resend`] policy that says when a retry is safe. The code that sends and
 //! retries requests therefore needs no knowledge of any particular request.
 //!
-//! The type comes first, and the rest of the file lists the requests: those to a registry, those to
-//! a node, and the changes of the cluster. The `()` in `impl Call<'a, (), ()>` is only a
+//! The type comes first, and the rest of the file lists the requests to a registry and to
+//! a node. The `()` in `impl Call<'a, (), ()>` is only a
 //! placeholder, so that `Call::cluster()` needs no type arguments.
 
 use std::collections::BTreeMap;
@@ -15,13 +15,11 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, AddTokensBody, ChangedBody, ClusterStatus, Code, ConflictsBody,
-    CredentialBody, CredentialChangeBody, CredentialListBody, CredentialName, DecodeError,
-    DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply, LeaderBody, LeaseId,
-    LeaseTerms, MemberBody, MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Permissions,
-    Query, QueryResult, ReadyBody, Recipient, RecordId, Rejection, RemovedBody, Reply,
-    RevokedLeasesBody, SelfCheckBody, SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody,
-    batch, lease, message, write,
+    AcknowledgedBody, Action, ChangedBody, ClusterStatus, Code, ConflictsBody, CredentialBody,
+    CredentialName, DecodeError, DeletePrefixBody, DeletedPageBody, Faults, Guard, KeepAliveReply,
+    LeaseId, LeaseTerms, MessageBody, Mode, Name, NameSelection, NodeId, Outcome, Query,
+    QueryResult, ReadyBody, Recipient, RecordId, Rejection, Reply, RevokedLeasesBody,
+    SelfCheckBody, Token, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -185,6 +183,17 @@ impl<'a, T, E> Call<'a, T, E> {
         self.amended(|request| request.path.push_str("&keep_meta=true"))
     }
 
+    /// Makes a write or the deletion of a prefix an [`Edit`](quorate_api::Edit) of the values with
+    /// this stem. It is never retried once it may have been applied.
+    pub fn editing(self, stem: &'a str) -> Self
+    where
+        E: 'a,
+    {
+        let batchable = self.batchable;
+        let call = self.amended(move |request| request.path += &format!("&edit={}", quote(stem)));
+        Self { batchable, ..call.at_most_once() }
+    }
+
     /// Says that the holder ends its names because it could not renew its lease in time. The
     /// history of `cp` then shows an expiry instead of a release.
     pub fn after_expiry(self) -> Self
@@ -278,13 +287,14 @@ impl<'a> Call<'a, (), ()> {
 
     /// Executes up to 1,000 commands as a transaction in `cp`: if a guard does not hold, or a
     /// command is rejected, nothing is applied. It is never retried once it may have been applied.
+    /// Without commands, it only checks the guards.
     pub fn guarded_batch(
         mode: Mode,
         guards: &'a [Guard],
         actions: &'a [Action],
     ) -> Call<'a, Reply<Result<Vec<Outcome>, Rejection>>, CommandError> {
         let call = Call::new(
-            Resend::IfNotApplied,
+            Resend::if_idempotent(actions.is_empty()),
             move |options| batch_request(mode, actions, Some(guards), options),
             move |response| {
                 response::parse_write(mode, response, |it| batch::read_results(mode, actions, it))
@@ -336,7 +346,7 @@ impl<'a> Call<'a, (), ()> {
 
     /// Looks up several names in one read. A name has no result if the server has not read it, for
     /// example because it is forbidden.
-    pub(crate) fn lookup(
+    pub fn lookup(
         mode: Mode,
         names: &'a [Name],
     ) -> Call<'a, Reply<Vec<Option<QueryResult>>>, Cause> {
@@ -362,6 +372,15 @@ impl<'a> Call<'a, (), ()> {
                 _ => Err(response::failure(mode, response)),
             },
         )
+    }
+
+    /// Works like [`Call::changed`], and also asks which names have changed.
+    pub fn changed_names(
+        mode: Mode,
+        names: &'a NameSelection,
+        since: Option<&'a str>,
+    ) -> Call<'a, ChangedBody, Cause> {
+        Call::changed(mode, names, since).amended(|request| request.path.push_str("&list=true"))
     }
 
     /// Renews a lease, and checks whether it still holds the entries with these fencing `tokens`
@@ -547,75 +566,6 @@ impl<'a> Call<'a, (), ()> {
     }
 }
 
-/// Cluster changes. They can be sent to any server, and all are idempotent. Any rejection is final,
-/// even a transient one, and is reported with [`Cause::Rejected`]. The change was then not applied,
-/// unless an earlier attempt has an unknown outcome.
-impl<'a> Call<'a, (), ()> {
-    /// Raises the cluster version to the highest that all members support. This cannot be undone.
-    pub fn upgrade() -> Call<'a, UpgradeBody, CommandError> {
-        let path = "/v1/cluster/upgrade?".to_owned();
-        change(Target::Leader { removes: None }, Method::POST, path, NO_BODY)
-    }
-
-    /// Promotes a learner that has caught up to a voter.
-    pub fn promote_node(id: NodeId) -> Call<'a, MemberBody, CommandError> {
-        let path = format!("/v1/cluster/nodes/{id}/promote?");
-        change(Target::Leader { removes: None }, Method::POST, path, NO_BODY)
-    }
-
-    /// Removes a node permanently. Its id cannot be reused.
-    pub fn remove_node(id: NodeId) -> Call<'a, RemovedBody, CommandError> {
-        let path = format!("/v1/cluster/nodes/{id}?");
-        change(Target::Leader { removes: Some(id) }, Method::DELETE, path, NO_BODY)
-    }
-
-    /// Transfers leadership to a voter, or to the most suitable voter for `None`.
-    pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
-        let path = "/v1/cluster/transfer-leader?".to_owned();
-        change(Target::AnyNode, Method::POST, path, Some(TransferBody { to }))
-    }
-
-    /// Makes the responding server write its `cp` table to disk now.
-    pub fn take_snapshot() -> Call<'a, SnapshotBody, CommandError> {
-        change(Target::AnyNode, Method::POST, "/v1/cluster/snapshot?".to_owned(), NO_BODY)
-    }
-}
-
-/// The cluster's credentials, for admins. A change can be sent to any server, and is never repeated
-/// once it may have been applied.
-impl<'a> Call<'a, (), ()> {
-    /// Lists the credentials, with the last use of each access token.
-    pub fn list_credentials() -> Call<'a, CredentialListBody, Cause> {
-        ask_node(Method::GET, "/v1/credentials?".to_owned(), NO_BODY)
-    }
-
-    /// Creates or imports up to 1,000 access tokens.
-    pub fn add_access_tokens(
-        tokens: &'a AddTokensBody,
-    ) -> Call<'a, CredentialChangeBody, CommandError> {
-        change_credentials(Method::POST, "/v1/credentials?".to_owned(), Some(tokens))
-    }
-
-    /// Replaces the permissions of a credential.
-    pub fn update_credential(
-        name: &CredentialName,
-        permissions: &'a Permissions,
-    ) -> Call<'a, CredentialChangeBody, CommandError> {
-        let path = format!("/v1/credentials/{}?", quote(name.as_str()));
-        change_credentials(Method::PUT, path, Some(permissions))
-    }
-
-    /// Revokes the access token with this id, or else deletes the credential with all its tokens.
-    pub fn revoke_credential(
-        name: &CredentialName,
-        id: Option<&str>,
-    ) -> Call<'a, CredentialChangeBody, CommandError> {
-        let token = id.map(|id| format!("/tokens/{}", quote(id))).unwrap_or_default();
-        let path = format!("/v1/credentials/{}{token}?", quote(name.as_str()));
-        change_credentials(Method::DELETE, path, NO_BODY)
-    }
-}
-
 fn batch_request(
     mode: Mode,
     actions: &[Action],
@@ -630,14 +580,6 @@ fn batch_request(
     request::push_acks(&mut prepared.path, mode, options);
     request::announce_large_meta(&mut prepared, actions, options);
     Ok(prepared)
-}
-
-fn change_credentials<'a>(
-    method: Method,
-    path: String,
-    body: Option<impl Serialize + Send + Sync + 'a>,
-) -> Call<'a, CredentialChangeBody, CommandError> {
-    change(Target::Leader { removes: None }, method, path, body).at_most_once()
 }
 
 /// Builds an idempotent request that is independent of the mode. `path` must end with `?` or `&`.
@@ -656,7 +598,7 @@ pub(crate) fn ask_node<'a, T: DeserializeOwned + 'a>(
 
 /// Builds an idempotent write that is independent of the mode, such as a change of the cluster.
 /// `path` must end with `?` or `&`.
-fn change<'a, T: DeserializeOwned + 'a>(
+pub(super) fn change<'a, T: DeserializeOwned + 'a>(
     target: Target,
     method: Method,
     path: String,

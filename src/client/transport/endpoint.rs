@@ -4,7 +4,8 @@
 //! query or user name.
 //!
 //! A secret is sent in clear text only on request. The scheme is chosen here, once, from the
-//! client's own settings, so the access tokens that an agent passes on never change it.
+//! client's own settings. An access token that an agent passes on never changes it, and is rejected
+//! if it would need another scheme.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use hyper::http::uri::Authority;
+use quorate_api::Code;
 use quorate_input::{HIDDEN, may_be_secret};
 use quorate_resolver::Host;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -21,6 +23,7 @@ use super::access::{Access, AccessToken};
 use super::env::{self, ClientEnv};
 use super::reload::Reloadable;
 use super::tls::TlsSettings;
+use crate::error::Cause;
 
 /// The reason why a string cannot be used as the URL of a server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +61,8 @@ pub(super) struct Endpoint {
     pub authority: HeaderValue,
     /// The TLS settings, or `None` for `http://`.
     pub tls: Option<Tls>,
+    /// True if requests go to another machine in clear text, although the URL does not say so.
+    pub is_plain_by_default: bool,
     pub credential: Reloadable<AccessToken>,
     /// The id of the cluster that the server has to belong to.
     pub cluster_id: Option<HeaderValue>,
@@ -119,11 +124,25 @@ impl Endpoint {
             host: Host::new(&format!("{}:{port}", authority.host())),
             addresses: None,
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| malformed())?,
+            is_plain_by_default: tls.is_none() && uri.scheme().is_none() && !is_loopback(name),
             tls,
             credential: access.credential.clone(),
             cluster_id: access.cluster_id.clone(),
             env: env::or_system(access.env.clone()),
         })
+    }
+
+    /// Fails if an access token would leave this machine in clear text, without the user's consent.
+    pub fn check_may_send_token(&self) -> Result<(), Cause> {
+        if !self.is_plain_by_default {
+            return Ok(());
+        }
+        let detail = format!(
+            "the access token was not sent, because it would be unencrypted: give a CA certificate \
+             for https, or write the endpoint as {}",
+            self.url
+        );
+        Err(Cause::Rejected { code: Code::Forbidden, detail })
     }
 
     /// Returns an endpoint for another URL with the same settings. Returns `None` if the URL is
@@ -136,7 +155,8 @@ impl Endpoint {
             tls,
             env: Some(self.env.clone()),
         };
-        let other = Self::parse(url, &access).ok()?;
+        let mut other = Self::parse(url, &access).ok()?;
+        other.is_plain_by_default |= self.is_plain_by_default;
         if other.tls.is_some() == self.tls.is_some() { Some(other) } else { None }
     }
 }
@@ -195,6 +215,18 @@ mod tests {
         ] {
             let result = Endpoint::parse(url, access).map_or_else(|e| e.to_string(), |it| it.url);
             assert!(result.starts_with(expected), "{url}, {access:?}: {result}");
+        }
+    }
+
+    #[test]
+    fn an_access_token_that_is_passed_on_needs_the_same_request() {
+        for (url, is_sent) in [("db1:1", false), ("http://db1:1", true), ("127.0.0.1:1", true)] {
+            let endpoint = Endpoint::parse(url, &Access::default()).unwrap();
+            let leader = endpoint.at("http://db2:1").unwrap();
+            assert_eq!(
+                [endpoint, leader].map(|it| it.check_may_send_token().is_ok()),
+                [is_sent; 2]
+            );
         }
     }
 

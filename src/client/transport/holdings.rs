@@ -48,7 +48,7 @@ impl Holdings {
         let names = self.names.lock();
         guards.iter().find_map(|guard| match guard {
             Guard::Token(name, token) => Some(names.get(&(name.clone(), *token))?.0.clone()),
-            Guard::Revision(..) | Guard::Absent(_) => None,
+            Guard::Revision(..) | Guard::Absent(_) | Guard::Prefix { .. } => None,
         })
     }
 }

@@ -4,7 +4,7 @@
 //! *attempts*, each of which goes to one server. In reading order:
 //!
 //! - [`call`]: a request as a value, which [`request`] encodes and [`response`] decodes
-//! - [`lock_calls`]: the requests about locks
+//! - [`lock_calls`], [`admin_calls`]: the requests about locks, and about the cluster
 //! - [`options`]: the timeout and the consistency of a request
 //! - [`server_client`]: one attempt at one server, over a [`connection`] from its [`pool`]
 //! - [`batching`]: lets concurrent attempts at one server share a request
@@ -35,6 +35,7 @@
 //! [`request`] passes a slightly shorter timeout to the server.
 
 pub(crate) mod access;
+mod admin_calls;
 pub(crate) mod agreement;
 pub(crate) mod backoff;
 pub(crate) mod batching;

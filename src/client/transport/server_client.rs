@@ -59,9 +59,10 @@ impl BatchServer for ServerClient {
     fn send(
         &self,
         request: PreparedRequest,
+        token: Option<&AccessToken>,
         options: &CallOptions,
     ) -> impl Future<Output = Result<Response, CommandError>> + Send {
-        self.exchange(request, None, options)
+        self.exchange(request, token, options)
     }
 }
 
@@ -182,18 +183,16 @@ impl ServerClient {
         }
     }
 
-    /// Sends the request of a call, which may share a batch unless it has its own access token.
+    /// Sends the request of a call, which may share a batch with others that have its access token.
     async fn exchange_call<T, E>(
         &self,
         call: &Call<'_, T, E>,
         prepared: PreparedRequest,
         options: &CallOptions,
     ) -> Result<Response, CommandError> {
-        let response = match (call.batchable, call.token) {
-            (Some(batchable), None) => {
-                self.batches.exchange(self, batchable, prepared, options).await?
-            }
-            (_, token) => self.exchange(prepared, token, options).await?,
+        let response = match call.batchable {
+            Some(it) => self.batches.exchange(self, it, prepared, call.token, options).await?,
+            None => self.exchange(prepared, call.token, options).await?,
         };
 
         if let Some(stream) = &response.stream
@@ -214,7 +213,7 @@ impl ServerClient {
     pub(super) async fn probe(&self, timeout: Duration) -> Result<(), Cause> {
         let options = CallOptions::with_timeout(timeout);
         let probing =
-            self.batches.exchange(self, Batchable::Probe, PreparedRequest::probe(), &options);
+            self.batches.exchange(self, Batchable::Probe, PreparedRequest::probe(), None, &options);
         probing.await.map(drop).map_err(Cause::from_command_error)
     }
 
@@ -326,6 +325,7 @@ impl ServerClient {
             .uri(prepared.path)
             .header(HOST, &self.endpoint.authority);
         if let AccessToken(Some(bearer)) = token {
+            self.endpoint.check_may_send_token()?;
             builder = builder.header(AUTHORIZATION, bearer);
         }
         if let Some(id) = &self.endpoint.cluster_id {

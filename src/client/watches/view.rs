@@ -177,6 +177,7 @@ mod tests {
             since,
             hidden: false,
             lingering: false,
+            counters: None,
         }
     }
 

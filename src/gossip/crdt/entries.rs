@@ -199,6 +199,7 @@ fn build_entry(best: &CurrentGrant, newest: &CurrentGrant) -> Entry {
         since: grant.since,
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 

@@ -150,6 +150,13 @@ pub const KEEP_META: Param = Param::query(
     "`cp`: if this owner or member already has the entry, keep its metadata, and ignore `meta`.",
 );
 
+pub const EDIT: Param = Param::query(
+    "edit",
+    IDENT,
+    "`cp`: write names as values with this stem. Their owner is `STEM:DIGEST`, or `LEASE:DIGEST` \
+     while they are locked. Any other name is left alone.",
+);
+
 pub const JOINS_HIDDEN: Param = Param::query(
     "hidden",
     Kind::Flag,
@@ -389,7 +396,7 @@ impl<'q> Params<'q> {
         })
     }
 
-    /// Reads the options of a registration or a join, as far as the route has them.
+    /// Reads the options of a command, as far as the route has them.
     pub fn action_options(&mut self) -> Result<ActionOptions, RequestError> {
         let keeps_metadata = self.optional_flag(&KEEP_META)?;
         if keeps_metadata.is_some() && self.mode == Mode::Ap {
@@ -405,8 +412,13 @@ impl<'q> Params<'q> {
             ));
         }
 
+        let edits = self.parsed(&EDIT, str::parse)?;
+        if edits.is_some() && (self.mode == Mode::Ap || keeps_metadata.is_some()) {
+            return Err(RequestError::malformed("edit= is only valid in cp, without keep_meta="));
+        }
+
         let keeps_metadata = keeps_metadata.unwrap_or(false);
-        Ok(ActionOptions { keeps_metadata, hides_member, ..ActionOptions::default() })
+        Ok(ActionOptions { keeps_metadata, hides_member, edits, ..ActionOptions::default() })
     }
 
     /// Reads the [`ENTRY_OPTIONS`], or those of them that the route has.

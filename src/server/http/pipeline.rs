@@ -19,8 +19,10 @@ use axum::body::Bytes;
 use axum::http::Method;
 use quorate_api::path::unquote;
 use quorate_api::{
-    Action, Consistency, Guard, GuardBody, LeaseEpoch, META_LEN_MAX, Meta, Mode, Query, Revision,
+    Action, Consistency, Edit, Guard, GuardBody, LeaseEpoch, META_LEN_MAX, Meta, Mode, Query,
+    Revision,
 };
+use tokio::time::Instant;
 
 use super::handlers::leases::check_ttl;
 use super::params::{
@@ -125,7 +127,7 @@ impl HttpRequest {
         self.execute_by(action, WriteRules::default(), options)
     }
 
-    async fn execute_by(
+    pub async fn execute_by(
         &self,
         action: Action,
         mut rules: WriteRules,
@@ -134,6 +136,7 @@ impl HttpRequest {
         rules.epoch = self.read_epoch(slice::from_ref(&action))?;
         rules.action.is_late = self.is_late()?;
         self.check_large_meta(slice::from_ref(&action))?;
+        check_edits(slice::from_ref(&action), &rules)?;
 
         let retry = Retry::for_actions(slice::from_ref(&action), &rules);
         let result =
@@ -148,6 +151,25 @@ impl HttpRequest {
     ) -> Result<Option<Vec<Guard>>, RequestError> {
         let guards = bodies.map(|bodies| GuardBody::parse_all(self.mode, bodies)).transpose();
         guards.map_err(|error| RequestError::malformed(error.to_string()))
+    }
+
+    /// Parses the guards of a single command, which cannot be about a prefix.
+    pub fn read_name_guards(
+        &self,
+        bodies: Option<&[GuardBody]>,
+    ) -> Result<Option<Vec<Guard>>, RequestError> {
+        if bodies.into_iter().flatten().any(|body| body.prefix.is_some()) {
+            return Err(RequestError::malformed("send a guard on a prefix in a batch"));
+        }
+        self.read_guards(bodies)
+    }
+
+    /// Makes a command that has been read count like a page, because it visits many names.
+    pub async fn count_as_page(&self, len: usize, deadline: Instant) -> Result<(), RequestError> {
+        drop(self.take_window_permit());
+        let bytes = len.max(PAGE_COMMAND_BYTES);
+        self.reserve_in_window(WindowKind::of_command(bytes), bytes, deadline).await?;
+        self.begin_bulk_command(deadline).await
     }
 
     /// Rejects large metadata that the request has not announced.
@@ -204,6 +226,9 @@ impl HttpRequest {
             return self.execute_by(action, rules, options).await;
         };
 
+        if rules.action.edits.is_some() {
+            return Err(RequestError::malformed("edit= needs an existing lease instead of ttl_ms"));
+        }
         if action.lease_bound_to().is_some() {
             return Err(RequestError::malformed(
                 "pass either ttl_ms for a new lease, or lease for an existing one",
@@ -282,4 +307,20 @@ impl HttpRequest {
         let result = self.service().query(self.caller(), self.mode, query, options).await?;
         Ok(self.query_response(result))
     }
+}
+
+/// Rejects an edit whose owner does not have the form of a value's.
+pub(super) fn check_edits(actions: &[Action], rules: &WriteRules) -> Result<(), RequestError> {
+    let Some(stem) = &rules.action.edits else { return Ok(()) };
+    for action in actions {
+        if let Action::Register { owner, lease, .. } = action
+            && Edit::of(stem, owner, lease.as_ref()).is_none()
+        {
+            return Err(RequestError::malformed(format!(
+                "with edit=, an owner is \"{stem}:\" or the lease and \":\", followed by 32 \
+                 hexadecimal digits"
+            )));
+        }
+    }
+    Ok(())
 }

@@ -55,10 +55,11 @@ pub(super) enum Retry {
 impl Retry {
     /// Returns the safety of repeating commands, with a higher epoch if they have one.
     pub fn for_actions(actions: &[Action], rules: &WriteRules) -> Self {
-        let WriteRules { epoch, guards, .. } = rules;
+        let WriteRules { epoch, guards, action } = rules;
 
         // The first attempt may have changed a guarded name, and the retry would then be rejected.
-        if guards.is_some() {
+        // A repeated edit could undo that of another writer.
+        if guards.is_some() || action.edits.is_some() {
             return Self::Unsafe;
         }
 

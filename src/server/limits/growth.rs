@@ -139,6 +139,7 @@ mod tests {
                 since: UnixMillis(0),
                 hidden: false,
                 lingering: false,
+                counters: None,
             })
         }
 

@@ -382,7 +382,7 @@ impl Registry for RaftRegistry {
 /// The steps of a write, at the node that received it.
 impl RaftRegistry {
     /// Returns the options of a client's commands, as far as the cluster's version has them. A
-    /// yield stays, and is rejected, because it must never become a revocation.
+    /// yield or an edit stays, and is rejected, because it must never become an ordinary command.
     fn rules(&self, options: &CommandOptions) -> ActionOptions {
         let has_version_5 = self.view.version() >= 5;
         let asked = options.action.clone();
@@ -648,7 +648,8 @@ fn may_end_name(command: &Command) -> bool {
     match &command.action {
         Action::Unregister { .. } | Action::RevokeLease { .. } => true,
         Action::Register { condition, .. } => {
-            !matches!(condition, Condition::Free | Condition::Absent)
+            command.options.edits.is_some()
+                || !matches!(condition, Condition::Free | Condition::Absent)
         }
         Action::Join { .. } | Action::Leave { .. } | Action::CreateLease { .. } => false,
     }

@@ -30,7 +30,7 @@ use tracing::Level;
 
 use super::principal::Principal;
 use crate::metrics::AUDIT;
-use crate::registry::CommandFailure;
+use crate::registry::{CommandFailure, CommandOptions};
 
 /// The log target of ordinary writes, which a subscriber should normally disable. They cannot use
 /// the level `debug`, because optimised builds of the program compile that level out.
@@ -90,8 +90,15 @@ impl<'a> AuditedRequest<'a> {
     }
 
     /// Starts the audit record of a command. Returns `None` if the command would not be logged.
-    pub fn begin_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
+    pub fn begin_command(
+        caller: &'a Principal,
+        mode: Mode,
+        action: &Action,
+        options: &CommandOptions,
+    ) -> Option<Self> {
         let (call, is_notable) = match action {
+            // A value has no holder that its deletion could surprise.
+            Action::Unregister { .. } if options.action.edits.is_some() => ("unregister", false),
             Action::Register { condition: Condition::Takeover | Condition::Present, .. } => {
                 ("takeover", true)
             }

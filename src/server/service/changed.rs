@@ -8,6 +8,9 @@
 //! The check errs only towards `changed`, for example if the history has dropped some of those
 //! events. The client then reads the names again.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
 use quorate_api::{ChangedBody, Mode, Name, NameSelection, Page, Position, Query, Reply};
 use ring::digest::{Context, SHA256};
 
@@ -17,15 +20,19 @@ use crate::registry::{QueryFailure, QueryOptions};
 
 /// The bytes of the SHA-256 hash that a digest of permissions keeps.
 const DIGEST_LEN: usize = 8;
+/// Maximum number of changed names that a check lists.
+const NAMES_MAX: usize = 1_000;
 
 impl Service {
     /// Checks whether any selected name that the client may read has changed after a position.
+    /// With `lists`, the result also says which.
     pub async fn changed(
         &self,
         caller: &Principal,
         mode: Mode,
         names: &NameSelection,
         since: Option<&Position>,
+        lists: bool,
         options: &QueryOptions,
     ) -> Result<Result<Reply<ChangedBody>, QueryFailure>, Forbidden> {
         // Read at most one entry, and discard it. The check thereby has the same permission check,
@@ -42,13 +49,25 @@ impl Service {
                 Err(failure) => return Ok(Err(failure)),
             };
 
+        // The search stops at the first name that cannot be listed.
+        let changed = RefCell::new(BTreeSet::new());
+        let stops_at = |name: &Name| {
+            if !names.contains(name) || !caller.may_read(name.as_str()) {
+                return false;
+            }
+            let mut changed = changed.borrow_mut();
+            changed.insert(name.clone());
+            !lists || changed.len() > NAMES_MAX
+        };
+
         // A history that lags behind the read proves nothing, so the client has to read again.
-        let wants = |name: &Name| names.contains(name) && caller.may_read(name.as_str());
-        let history = self.registry(mode).check_history(since, &wants);
-        let is_unchanged = history.as_ref().is_some_and(|history| history.is_unchanged);
+        let history = self.registry(mode).check_history(since, &stops_at);
+        let is_complete = history.as_ref().is_some_and(|history| history.is_unchanged);
+        let changed = changed.into_inner();
 
         let value = ChangedBody {
-            changed: !is_unchanged,
+            changed: !is_complete || !changed.is_empty(),
+            names: (lists && is_complete).then(|| changed.iter().map(Name::to_string).collect()),
             position: history.map(|history| history.position.to_string()),
             scope: permissions_digest(caller),
         };

@@ -14,13 +14,13 @@
 
 use quorate_api::{
     Action, Consistency, DeleteOutcome, DeletePrefixBody, DeletedPageBody, Entry, FailureReason,
-    Group, Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
+    Group, Holder, Mode, Outcome, Owner, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
     QueryResult, Reply,
 };
 
 use super::audit::AuditedRequest;
 use super::principal::{Forbidden, Principal};
-use super::requests::WriteOptions;
+use super::requests::{WriteOptions, WriteRules};
 use super::{Service, by_deadline};
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
@@ -36,11 +36,13 @@ struct Listed {
 impl Service {
     /// Deletes one page of the entries under a prefix, or only counts them in a dry run. A dry run
     /// also needs the permission to write the whole prefix, so that it fails if the deletion would.
+    /// With a `stem`, only the values that have it are deleted (protocol C27).
     pub async fn delete_prefix(
         &self,
         caller: &Principal,
         mode: Mode,
         request: &DeletePrefixBody,
+        stem: Option<Owner>,
         options: WriteOptions,
     ) -> Result<Result<Reply<DeletedPageBody>, CommandFailure>, Forbidden> {
         caller.check_write_prefix(&request.prefix)?;
@@ -68,6 +70,7 @@ impl Service {
         let Reply { value: Listed { entries, next }, revision, provenance } = listed;
         let (actions, leased): (Vec<_>, Vec<_>) = entries
             .into_iter()
+            .filter(|entry| stem.as_ref().is_none_or(|stem| entry.is_value(stem.as_str())))
             .map(|entry| (delete_command(&entry), entry.lease.is_some()))
             .unzip();
         // With `w`, even an empty batch waits until an earlier attempt has enough copies.
@@ -75,12 +78,15 @@ impl Service {
             return Ok(Ok(Reply { value: count_entries(leased, next), revision, provenance }));
         }
 
+        // No lease lingers in `ap`, so a value needs no rules of its own there.
+        let mut rules = WriteRules::default();
+        rules.action.edits = if mode == Mode::Cp { stem } else { None };
+
         let audited = AuditedRequest::begin_deletion(caller, mode, request, actions.len());
-        let result =
-            self.batch(caller, mode, actions, Default::default(), options).await?.map(|reply| {
-                let value = count_deleted(&reply.value, leased, next);
-                Reply { value, revision: reply.revision, provenance: reply.provenance }
-            });
+        let result = self.batch(caller, mode, actions, rules, options).await?.map(|reply| {
+            let value = count_deleted(&reply.value, leased, next);
+            Reply { value, revision: reply.revision, provenance: reply.provenance }
+        });
         audited.end_deletion(result.as_ref().map(|reply| reply.value.count));
         Ok(result)
     }

@@ -308,6 +308,11 @@ impl Principal {
         self.check(self.may_read(key), "read", key)
     }
 
+    /// Rejects a prefix unless the client may read everything that begins with it.
+    pub(super) fn check_read_prefix(&self, prefix: &str) -> Result<(), Forbidden> {
+        self.check(self.may_read_prefix(prefix), "read the prefix", prefix)
+    }
+
     /// Rejects a name or group that the client may not write.
     pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
         let is_allowed =

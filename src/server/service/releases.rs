@@ -81,7 +81,8 @@ impl Service {
         else {
             return Ok(None);
         };
-        let is_withdrawal = mode == Mode::Cp && !options.action.waits && options.guards.is_none();
+        let is_plain = !options.action.waits && options.action.edits.is_none();
+        let is_withdrawal = mode == Mode::Cp && is_plain && options.guards.is_none();
         if !is_withdrawal
             || !self.is_own_lease(caller, mode, lease.clone(), options.deadline).await?
         {

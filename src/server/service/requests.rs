@@ -14,8 +14,9 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name, NameHistory,
-    Outcome, Owner, Query, QueryResult, Recipient, Rejection, Reply, Revision, WatchRequest,
+    Action, Consistency, Entry, FailureReason, Guard, KeepAliveReply, LeaseEpoch, Mode, Name,
+    NameHistory, Outcome, Owner, Query, QueryResult, Recipient, Rejection, Reply, Revision,
+    WatchRequest,
 };
 use quorate_table::ActionOptions;
 use tokio::time::{Instant, timeout_at};
@@ -62,10 +63,19 @@ pub struct WriteRules {
 }
 
 impl WriteRules {
-    /// Rejects a guard on a name that the client may not read, which its failure would reveal.
     pub(super) fn check_permissions(&self, caller: &Principal) -> Result<(), Forbidden> {
-        self.guards.iter().flatten().try_for_each(|guard| caller.check_read(guard.name().as_str()))
+        check_readable(caller, self.guards.as_deref().unwrap_or_default())
     }
+}
+
+/// Rejects a guard on names that the client may not read, which its failure would reveal.
+fn check_readable(caller: &Principal, guards: &[Guard]) -> Result<(), Forbidden> {
+    guards.iter().try_for_each(|guard| match guard {
+        Guard::Token(name, _) | Guard::Revision(name, _) | Guard::Absent(name) => {
+            caller.check_read(name.as_str())
+        }
+        Guard::Prefix { prefix, .. } => caller.check_read_prefix(prefix),
+    })
 }
 
 impl WriteOptions {
@@ -115,7 +125,7 @@ impl Service {
 
         // The audit record exists before the command starts, so that it is logged even if the
         // client disconnects and this future is dropped.
-        let audited = AuditedRequest::begin_command(caller, mode, &action);
+        let audited = AuditedRequest::begin_command(caller, mode, &action, &options);
 
         let executing = self.registry(mode).execute(action, &options);
         let executing = by_deadline(options.deadline, NO_RESPONSE, executing);
@@ -155,7 +165,7 @@ impl Service {
         // Only some commands are logged, so each record needs the index of its outcome.
         let mut audited = Vec::new();
         for (index, action) in actions.iter().enumerate() {
-            if let Some(record) = AuditedRequest::begin_command(caller, mode, action) {
+            if let Some(record) = AuditedRequest::begin_command(caller, mode, action, &options) {
                 audited.push((index, record));
             }
         }
@@ -183,6 +193,32 @@ impl Service {
             }
         }
         Ok(result)
+    }
+
+    /// Checks guards by a linearizable read of `cp`.
+    pub async fn check_guards(
+        &self,
+        caller: &Principal,
+        guards: &[Guard],
+        options: WriteOptions,
+    ) -> Result<CommandResult<Result<(), Rejection>>, Forbidden> {
+        check_readable(caller, guards)?;
+        let read = QueryOptions::new(options.deadline, Consistency::Linearizable);
+        let read = QueryOptions { forward: options.forward, ..read };
+
+        // The lookup brings this node's table up to date.
+        let checking = async {
+            let registry = self.registry(Mode::Cp);
+            let Reply { provenance, .. } = registry.look_up(&[], &read).await?;
+            let table = registry.local_table().ok_or(QueryFailure(FailureReason::Starting))?;
+            let mut value = table.check_guards(guards);
+            if let Err(Rejection::GuardFailed { current: Some(entry), .. }) = &mut value {
+                entry.meta.omit_if_large();
+            }
+            Ok(Reply { value, revision: Revision::Cp(table.revision()), provenance })
+        };
+        let result = self.read(caller, Mode::Cp, options.deadline, checking).await;
+        Ok(result.map_err(|QueryFailure(reason)| CommandFailure::NotApplied(reason)))
     }
 
     /// Releases a finished request's permit once its commands have been replicated. Until then they

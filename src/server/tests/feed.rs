@@ -23,6 +23,7 @@ fn about(holder: Holder, meta: Meta) -> ChangeSet {
         since: UnixMillis(0),
         hidden: false,
         lingering: false,
+        counters: None,
     };
     ChangeSet { revision: Revision::Cp(1), changes: vec![Change::Joined { entry }] }
 }

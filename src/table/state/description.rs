@@ -105,6 +105,7 @@ impl Writer<'_> {
                 node: waiter.node,
                 since: waiter.since,
                 updated: None,
+                counters: None,
                 state: GrantState::Shown,
             };
             self.add(Role::Waiter, Holder::Owner(name.clone(), waiter.owner), grant);

@@ -10,19 +10,22 @@
 //! | overwrites an entry of 120 bytes with one of 125 | 5 bytes |
 //! | moves an entry to another account | its whole size, in the new account |
 //! | keeps metadata | as if it had sent that metadata |
+//! | edits a value | as under each lease that the value may have by then |
 //! | gives a lease an heir, or takes it away | its names, in their new account |
 //! | asks a holder to yield | the name of the asker's credential |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::memory::{Growth, TableAccount};
 use quorate_api::{
-    Action, Condition, CredentialName, Entry, Holder, ID_LEN_MAX, LARGE_META_LEN_MAX, LeaseId, Meta,
+    Action, Condition, CredentialName, Edit, Entry, Holder, ID_LEN_MAX, LARGE_META_LEN_MAX,
+    LeaseId, Meta, Name, Owner,
 };
 
 use super::charges::{Holdings, LeaseCost, entry_bytes, unleased_name_bytes};
 use super::leases::Key;
 use super::lingering::owner_suffix;
+use super::values::value_owner;
 use super::{Lease, Table, Turn};
 use crate::command::{Command, Write, Yield};
 
@@ -37,12 +40,23 @@ struct KeptEntry {
     charged: Growth,
 }
 
+/// For each name, the leases or the lack of one that earlier commands of a batch may leave it with.
+type EarlierLeases<'a> = BTreeMap<&'a Name, BTreeSet<Option<LeaseId>>>;
+
 impl Table {
     /// Returns the most by which a write can grow each account, if no other write comes first.
     pub fn growth(&self, write: &Write) -> Growth {
         let mut growth = Growth::default();
         let mut kept = BTreeMap::<Key, KeptEntry>::new();
+        let mut earlier = EarlierLeases::new();
         for command in &write.commands {
+            if let Some(stem) = &command.options.edits
+                && let Some(more) = self.edit_growth(command, stem, &mut earlier, write.by.as_ref())
+            {
+                growth.add(&more);
+                continue;
+            }
+
             let holder = match &command.action {
                 Action::Register { name, owner, .. } => Holder::Owner(name.clone(), owner.clone()),
                 Action::Join { group, member, .. } => Holder::Member(group.clone(), member.clone()),
@@ -99,6 +113,48 @@ impl Table {
         leases.all(|it| it.is_some()).then(|| account_of(first.as_ref(), write.by.as_ref()))
     }
 
+    /// Returns the growth by a command if it stores a value, and notes the lease that it leaves.
+    fn edit_growth<'a>(
+        &self,
+        command: &'a Command,
+        stem: &Owner,
+        earlier: &mut EarlierLeases<'a>,
+        by: Option<&CredentialName>,
+    ) -> Option<Growth> {
+        if let Action::Unregister { name, .. } = &command.action {
+            earlier.entry(name).or_default().insert(None);
+        }
+        let Action::Register { name, owner, meta, lease, .. } = &command.action else {
+            return None;
+        };
+        let earlier = earlier.entry(name).or_default();
+        let Some((edit, digest)) = Edit::of(stem, owner, lease.as_ref()) else {
+            earlier.insert(lease.clone());
+            return None;
+        };
+
+        let current = self.name(name);
+        let mut leases = BTreeSet::from([match edit {
+            Edit::Set => current.as_ref().and_then(|entry| entry.lease.clone()),
+            Edit::Lock(lease) => Some(lease.clone()),
+            Edit::Unlock(_) => None,
+        }]);
+        if edit == Edit::Set {
+            leases.extend(earlier.iter().cloned());
+        }
+
+        // The value ends up under only one of those leases.
+        let mut growth = Growth::default();
+        for lease in &leases {
+            let holder = Holder::Owner(name.clone(), value_owner(stem, lease.as_ref(), digest));
+            let new =
+                self.charges_for(&holder, meta.size(), lease.as_ref(), by, Holdings::of_entry);
+            growth.add(&beyond(self.beyond_entry(new, current.as_ref()), &growth));
+        }
+        earlier.append(&mut leases);
+        Some(growth)
+    }
+
     /// Returns the growth by a command that replaces `current` with metadata of this length.
     fn entry_growth(
         &self,
@@ -127,10 +183,15 @@ impl Table {
         }
 
         let new = self.charges_for(holder, meta_len, lease, by, Holdings::of_entry);
-        let Some(Entry { holder, meta, lease, .. }) = current else { return new };
+        self.beyond_entry(new, current.as_ref())
+    }
+
+    /// Returns what each account pays for `new` beyond what it pays for the entry that it replaces.
+    fn beyond_entry(&self, new: Growth, replaced: Option<&Entry>) -> Growth {
+        let Some(Entry { holder, meta, lease, .. }) = replaced else { return new };
         beyond(
             new,
-            &self.charges_for(&holder, meta.size(), lease.as_ref(), None, Holdings::of_entry),
+            &self.charges_for(holder, meta.size(), lease.as_ref(), None, Holdings::of_entry),
         )
     }
 

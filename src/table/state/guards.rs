@@ -4,8 +4,9 @@
 //! succeed. They are therefore applied to a clone of the table, which is O(1), and the clone
 //! replaces the table unless one of them was rejected.
 
-use quorate_api::{Guard, Outcome, Rejection};
+use quorate_api::{GUARDED_NAMES_MAX, Guard, Outcome, Page, Rejection, Revision};
 
+use super::leases::Key;
 use super::{Events, Table};
 use crate::command::{CommandResult, Write};
 
@@ -44,6 +45,49 @@ impl Table {
         }
     }
 
+    /// Returns the rejection of the first guard that does not hold.
+    pub fn check_guards(&self, guards: &[Guard]) -> Result<(), Rejection> {
+        let mut visits_left = GUARDED_NAMES_MAX;
+        for guard in guards {
+            let current = guard.name().and_then(|name| self.name(name));
+            let holds = match guard {
+                Guard::Token(_, token) => current.as_ref().is_some_and(|it| it.is_current(*token)),
+                Guard::Revision(_, at) => current.as_ref().is_some_and(|it| it.revision == *at),
+                Guard::Absent(_) => current.is_none(),
+                Guard::Prefix { prefix, count, revision } => {
+                    self.count_unchanged(prefix, revision, &mut visits_left) == Some(*count)
+                }
+            };
+            if !holds {
+                let failed = |name| Rejection::GuardFailed { name, current };
+                return Err(guard.name().cloned().map_or(Rejection::PrefixChanged, failed));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the names with a prefix. Returns `None` if one has changed after the revision, or if
+    /// they take more than the remaining visits.
+    fn count_unchanged(&self, prefix: &str, at: &Revision, visits_left: &mut usize) -> Option<u64> {
+        let at = match *at {
+            Revision::Cp(at) if at <= self.revision => at,
+            _ => return None,
+        };
+        let page = Page { prefix: prefix.to_owned(), ..Page::default() };
+
+        let mut count = 0;
+        for (name, (_, grant)) in self.names.page(&[], &page) {
+            *visits_left = visits_left.checked_sub(1)?;
+            if self.leases.is_visible(grant.lease.as_ref(), || Key::Name(name)) {
+                if grant.changed > at {
+                    return None;
+                }
+                count += 1;
+            }
+        }
+        Some(count)
+    }
+
     /// Returns the table after a write with its output, or its first rejection.
     fn try_guarded(
         &self,
@@ -51,13 +95,7 @@ impl Table {
         write: &Write,
         fenced: Option<&Rejection>,
     ) -> Result<(Self, Vec<CommandResult>, Events), FirstRejection> {
-        for guard in guards {
-            let current = self.name(guard.name());
-            if !guard.holds(current.as_ref()) {
-                let name = guard.name().clone();
-                return Err((0, Rejection::GuardFailed { name, current }));
-            }
-        }
+        self.check_guards(guards).map_err(|rejection| (0, rejection))?;
 
         let mut table = self.clone();
         let mut results = Vec::with_capacity(write.commands.len());

@@ -136,7 +136,7 @@ impl Table {
             Action::RevokeLease { .. } => EndReason::LeaseRevoked,
             _ => EndReason::Given,
         };
-        let holder_of = self.holder_of(write, &command.action);
+        let holder_of = self.holder_of(write, command);
         let yielded = |id: &LeaseId| Some((id.clone(), self.leases.get(id)?.yielded_to?));
         Some(Origin {
             at: command.at,
@@ -162,9 +162,14 @@ impl Table {
     }
 
     /// Returns the lease whose holder has sent a command, as far as the table can tell.
-    fn holder_of(&self, write: &Write, action: &Action) -> Option<LeaseId> {
+    fn holder_of(&self, write: &Write, command: &Command) -> Option<LeaseId> {
         // Only a command that names a grant or its lease can be the holder's.
-        let named = match action {
+        let named = match &command.action {
+            Action::Register { name, .. } | Action::Unregister { name, .. }
+                if command.options.edits.is_some() =>
+            {
+                self.name(name)?.lease
+            }
             Action::RevokeLease { lease, .. } => Some(lease.clone()),
             Action::Unregister { name, token: Some(_) } => self.name(name)?.lease,
             Action::Register { name, owner, condition: Condition::Token(_), .. } => {

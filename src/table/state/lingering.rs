@@ -14,8 +14,8 @@
 //! so that the next leader knows how much of that time has certainly passed.
 
 use quorate_api::{
-    Change, CredentialName, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId, LeaseTerms, Outcome,
-    Owner, Rejection, UnixMillis,
+    Change, Counters, CredentialName, EndReason, Holder, LINGERING_ENTRIES_MAX, LeaseId,
+    LeaseTerms, Outcome, Owner, Rejection, UnixMillis,
 };
 
 use super::leases::{Key, LINGER_TIMER, Lease, LeaseEnd};
@@ -147,6 +147,9 @@ impl Table {
             for key in Vec::from_iter(self.leases.keys(number, None)) {
                 let Key::Name(name) = key else { break };
                 let (owner, grant) = self.names.get(&name).expect("it is bound");
+                if grant.counters == Some(Counters::DELETED) {
+                    continue;
+                }
                 let grant = Grant {
                     lease: None,
                     token: self.revision + 1,

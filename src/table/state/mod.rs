@@ -24,6 +24,7 @@
 //! - [`queues`]: waiting for a name
 //! - [`semaphores`]: who has a permit
 //! - [`yields`]: asking a holder to give its lease up
+//! - [`values`]: writes of data that need no read before them
 //! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`history`]: who has held a name, and why that ended
 //! - [`charges`], [`growth`]: how much memory each credential uses, and a write can add
@@ -49,6 +50,7 @@ mod rows;
 mod sections;
 mod semaphores;
 mod shared;
+mod values;
 mod yields;
 
 #[cfg(test)]
@@ -64,8 +66,8 @@ use lease_commands::Release;
 use leases::Leases;
 use queues::Queues;
 use quorate_api::{
-    Action, Change, ChangeSet, CredentialName, DeleteOutcome, Entry, Holder, LeaseId, Meta, Name,
-    NodeId, Outcome, Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
+    Action, Change, ChangeSet, Counters, CredentialName, DeleteOutcome, Entry, Holder, LeaseId,
+    Meta, Name, NodeId, Outcome, Owner, Page, Rejection, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 use shared::{HasMeta, SharingMap};
@@ -146,6 +148,8 @@ pub struct Grant {
     /// The time of the last update, if there was one and its command had cluster version 5.
     pub updated: Option<UnixMillis>,
     pub state: GrantState,
+    /// Present if an edit has created the grant, or the one that it was inherited from.
+    pub counters: Option<Counters>,
 }
 
 /// The standing of a grant. Ordinary reads omit a member unless it is `Shown`.
@@ -177,6 +181,7 @@ impl Grant {
         Entry {
             hidden: self.state != GrantState::Shown && matches!(holder, Holder::Member(..)),
             lingering: self.state == GrantState::Lingering,
+            counters: self.counters.map(Box::new),
             holder,
             meta: self.meta.clone(),
             lease: self.lease.clone(),
@@ -380,19 +385,34 @@ impl Table {
                 }
                 (Some(rejection), _) => Outcome::Rejected(rejection.clone()),
 
-                (None, _) => match self.check_lease_rules(command, write.by.as_ref()) {
-                    Ok(()) if command.options.keeps_metadata => {
-                        self.apply_in_turn(&self.with_kept_meta(command), events)
-                    }
-                    Ok(()) => self.apply_in_turn(command, events),
-                    Err(rejection) => Outcome::Rejected(rejection),
-                },
+                (None, _) => self.apply_with_options(command, write.by.as_ref(), events),
             };
             if let Some(origin) = origin {
                 self.record_ends(change_sets_before, &origin, events);
             }
             self.serve_queues(change_sets_before, Some(command.at), events);
             results.push(CommandResult { outcome, revision: self.revision });
+        }
+    }
+
+    /// Applies the command of a client that is restricted to the leases of `by`.
+    fn apply_with_options(
+        &mut self,
+        command: &Command,
+        by: Option<&CredentialName>,
+        events: &mut Events,
+    ) -> Outcome {
+        if let Some(stem) = &command.options.edits
+            && let Some(outcome) = self.edit(command, stem, by, events)
+        {
+            return outcome;
+        }
+        match self.check_lease_rules(command, by) {
+            Ok(()) if command.options.keeps_metadata => {
+                self.apply_in_turn(&self.with_kept_meta(command), events)
+            }
+            Ok(()) => self.apply_in_turn(command, events),
+            Err(rejection) => Outcome::Rejected(rejection),
         }
     }
 
@@ -504,6 +524,7 @@ impl Table {
             since: command.at,
             updated: None,
             state: GrantState::Shown,
+            counters: None,
         }
     }
 

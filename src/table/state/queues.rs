@@ -195,7 +195,13 @@ impl Table {
         Rejection::Queued { current }
     }
 
-    fn leave_queue(&mut self, name: &Name, owner: &Owner, lease: &LeaseId, events: &mut Events) {
+    pub(super) fn leave_queue(
+        &mut self,
+        name: &Name,
+        owner: &Owner,
+        lease: &LeaseId,
+        events: &mut Events,
+    ) {
         if let Some(ticket) = self.ticket(name, owner, lease) {
             self.remove_waiter(name, ticket);
             events.ended_waits.push(ticket);
@@ -244,7 +250,7 @@ impl Table {
     }
 
     /// Grants a name to its first waiter, if it is free.
-    fn serve_queue(&mut self, name: &Name, at: Option<UnixMillis>, events: &mut Events) {
+    pub(super) fn serve_queue(&mut self, name: &Name, at: Option<UnixMillis>, events: &mut Events) {
         let Some(ticket) = self.first_ticket(name) else { return };
         if self.name(name).is_some() {
             return;
@@ -260,6 +266,7 @@ impl Table {
             node,
             since: at.unwrap_or(since),
             updated: None,
+            counters: None,
             state: GrantState::Shown,
         };
         self.grant_name(name, &owner, grant, events);

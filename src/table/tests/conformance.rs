@@ -417,8 +417,10 @@ fn every_input_is_drawn_and_every_rejection_is_reached() {
 
     let defaults: [&dyn std::fmt::Debug; 3] =
         [&Write::default(), &ActionOptions::default(), &LeaseTerms::default()];
-    for field in
-        defaults.into_iter().flat_map(unset_fields).chain(["hidden", "lingering"].map(String::from))
+    for field in defaults
+        .into_iter()
+        .flat_map(unset_fields)
+        .chain(["hidden", "lingering", "counters"].map(String::from))
     {
         let is_set =
             drawn.contains(&format!("{field}:true")) || drawn.contains(&format!("{field}:Some"));
@@ -441,6 +443,7 @@ fn every_input_is_drawn_and_every_rejection_is_reached() {
             Token => Guard::Token(name(), Token::Cp(1)),
             Revision => Guard::Revision(name(), Revision::Cp(1)),
             Absent => Guard::Absent(name()),
+            Prefix => Guard::Prefix { prefix: String::new(), count: 0, revision: Revision::Cp(1) },
         })),
         crate::formats::v4::tests::outcome_labels(),
     ];

@@ -7,8 +7,8 @@
 use std::sync::LazyLock;
 
 use quorate_api::{
-    Action, Condition, CredentialName, Entry, Guard, LeaseEpoch, LeaseId, LeaseTerms, META_LEN_MAX,
-    Meta, Name, Owner, Revision, Token, UnixMillis,
+    Action, Condition, CredentialName, DIGEST_LEN, Entry, Guard, LeaseEpoch, LeaseId, LeaseTerms,
+    META_LEN_MAX, Meta, Name, Owner, Revision, Token, UnixMillis,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -20,6 +20,8 @@ use crate::state::{Events, Table};
 
 pub const KEYS: [&str; 3] = ["a", "b", "c"];
 pub const LEASES: [&str; 3] = ["l", "m", "n"];
+/// The stem of values, which is also an heir.
+const STEM: &str = "a";
 /// A revision as a cluster that counts from the clock has them.
 const FIRST_REVISION: u64 = 1_800_000_000_000_000;
 
@@ -104,10 +106,12 @@ impl Inputs {
 
     fn write(&mut self, has_version_5: bool) -> Write {
         let is_batch = self.one_in(4);
-        let actions = if is_batch {
-            self.several(&[2, 3, 6], Self::entry_action)
-        } else {
-            vec![self.action()]
+        let edits = has_version_5 && self.one_in(3);
+        let actions = match (is_batch, edits) {
+            (true, true) => self.several(&[2, 3, 6], Self::edit),
+            (true, false) => self.several(&[2, 3, 6], Self::entry_action),
+            (false, true) => vec![self.edit()],
+            (false, false) => vec![self.action()],
         };
         let yields = match &actions[..] {
             [Action::RevokeLease { lease, .. }] if has_version_5 && self.one_in(2) => {
@@ -118,6 +122,7 @@ impl Inputs {
         let options = ActionOptions {
             keeps_metadata: self.one_in(4),
             waits: !is_batch && self.one_in(2),
+            edits: edits.then(|| text(STEM)),
             hides_member: self.one_in(3),
             terms: self.maybe(2, Self::terms),
             defers_release: self.one_in(3),
@@ -131,7 +136,7 @@ impl Inputs {
             |action| Command { action, options: options.clone(), node: 2, at: self.time() };
         Write {
             commands: actions.into_iter().map(command).collect(),
-            guards: self.maybe(5, |it| it.several(&[0, 1, 1, 2], Self::guard)),
+            guards: self.maybe(5, |it| it.several(&[0, 1, 1, 2], |it| it.guard(has_version_5))),
             by: self.maybe(6, Self::credential),
             author: self.maybe(2, |it| Author { credential: it.maybe(2, Self::credential) }),
             epoch: self.maybe(8, |it| LeaseEpoch {
@@ -209,6 +214,22 @@ impl Inputs {
         }
     }
 
+    /// Returns an action that usually sets, locks, unlocks or deletes a value.
+    fn edit(&mut self) -> Action {
+        let mut action = self.entry_action();
+        if let Action::Register { owner, lease, .. } = &mut action
+            && !self.one_in(20)
+        {
+            let digest = self.pick(&["0", "f"]).repeat(DIGEST_LEN);
+            lease.take_if(|_| self.one_in(4));
+            let writer = lease.as_ref().filter(|_| !self.one_in(3)).map_or(STEM, LeaseId::as_str);
+            *owner = text(&format!("{writer}:{digest}"));
+        } else if self.one_in(2) {
+            action = Action::Unregister { name: self.name(), token: None };
+        }
+        action
+    }
+
     /// Returns an owner, which may begin with the id of a lease, and be too long to get an heir's.
     fn owner(&mut self, current: &Option<Entry>) -> Owner {
         match current {
@@ -241,13 +262,18 @@ impl Inputs {
         }
     }
 
-    fn guard(&mut self) -> Guard {
+    fn guard(&mut self, has_version_5: bool) -> Guard {
         let name = self.name();
         let current = self.table.name(&name);
-        match self.random.random_range(0..3) {
+        match self.random.random_range(0..3 + u8::from(has_version_5)) {
             0 => Guard::Token(name, self.token(&current)),
             1 => Guard::Revision(name, self.revision(&current)),
-            _ => Guard::Absent(name),
+            2 => Guard::Absent(name),
+            _ => Guard::Prefix {
+                prefix: self.pick(&[String::new(), name.to_string()]),
+                count: self.pick(&[0, 1, self.table.names_len()]),
+                revision: Revision::Cp(self.past_revision()),
+            },
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Descriptions, yields, semaphores and waiters through plain HTTP.
+//! Descriptions, yields, semaphores, waiters and guards through plain HTTP.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -336,4 +336,37 @@ fn c24_revoking_all_leases_ends_lingering_unless_it_protects_a_name() {
     assert!(only["lease"] == "names" && only["lingers_ms"].is_u64(), "{only}");
     assert_eq!(admin.call("GET names/job/history", 200)["lingering"]["owner"], "names");
     admin.expect("POST names/job/messages", json!({ "message": 1 }), 404);
+}
+
+#[test]
+fn c22_a_guard_on_a_prefix_fails_after_any_change_under_it() {
+    let nodes = Nodes::start(1, &[]);
+    let caller = Caller::at(&nodes, 0);
+    let put = |name: &str, n: u64| {
+        caller.send(&format!("PUT names/{name}"), json!({ "owner": "w", "meta": { "n": n } }))
+    };
+    let replace = || {
+        caller.call("DELETE names/tree-b", 200);
+        put("tree-c", 0)
+    };
+    let changes = [
+        (&(|| put("other", 0)) as &dyn Fn() -> (u16, Value), 200),
+        (&|| put("tree-a", 0), 412),
+        (&|| put("tree-a", 1), 412),
+        (&|| caller.send("DELETE names/tree-a", Value::Null), 412),
+        (&replace, 412),
+    ];
+
+    put("tree-b", 0);
+    let future = json!([{ "prefix": "tree-", "count": 1, "revision": "1000" }]);
+    caller.expect("POST batch", json!({ "commands": [], "guards": future }), 412);
+    for (change, status) in changes {
+        let list = caller.call("GET names?prefix=tree-", 200);
+        let count = list["names"].as_array().unwrap().len();
+        let guards = json!([{ "prefix": "tree-", "count": count, "revision": list["revision"] }]);
+        change();
+        for commands in [json!([]), json!([{ "register": { "name": "done", "owner": "w" } }])] {
+            caller.expect("POST batch", json!({ "commands": commands, "guards": guards }), status);
+        }
+    }
 }

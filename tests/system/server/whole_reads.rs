@@ -16,6 +16,8 @@ use crate::agent::support::{apply_all, node_and_agent};
 const WHOLE: &str = "Quorate-Whole: true";
 /// The number of entries between the two places of a job, which is more than a page.
 const FILLERS: usize = 1_200;
+/// With this owner, a name is a key of the agent.
+const OWNER: &str = "consul:00000000000000000000000000000000";
 
 fn client(port: u16) -> Client {
     let builder = Client::builder().endpoints([format!("127.0.0.1:{port}")]);
@@ -42,7 +44,7 @@ fn job_at(end: &str, deletes: bool) -> [Value; 3] {
         ];
     }
     [
-        json!({ "register": { "name": name, "owner": "o" } }),
+        json!({ "register": { "name": name, "owner": OWNER } }),
         json!({ "join": { "group": "g", "member": member } }),
         json!({ "join": { "group": group, "member": "h:80" } }),
     ]
@@ -53,7 +55,7 @@ fn c25_a_job_that_transactions_move_is_in_every_list_exactly_once() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     let fillers = (0..FILLERS).flat_map(|at| {
-        let register = json!({ "register": { "name": format!("k/m{at}"), "owner": "o" } });
+        let register = json!({ "register": { "name": format!("k/m{at}"), "owner": OWNER } });
         [register, json!({ "join": { "group": "g", "member": format!("m{at}:80") } })]
     });
     apply_all(port, "cp", 1_000, fillers.chain(job_at("a", false)));

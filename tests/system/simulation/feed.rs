@@ -20,6 +20,7 @@ fn publish(feed: &Feed<ChangeSet>, name: &str) {
         since: UnixMillis(0),
         hidden: false,
         lingering: false,
+        counters: None,
     };
     let changes = vec![Change::Registered { entry, previous: None }];
     feed.append([ChangeSet { revision: Revision::Cp(1), changes }]);

@@ -118,9 +118,13 @@ impl RegistrationTable {
         output: &str,
     ) -> Result<(), RegistrationError> {
         let index = self.find(requester, |row| row.check(id).is_some())?;
-        let Some(check) = index.and_then(|index| self.rows[index].check(id)) else {
+        let Some(row) = index.map(|index| &self.rows[index]) else {
             return Err(RegistrationError::UnknownCheck(id.to_owned()));
         };
+        if row.is_suspended && row.service.is_some() {
+            return Err(RegistrationError::Suspended(row.label().to_owned()));
+        }
+        let check = row.check(id).expect("the row was found by it");
 
         let definition = check.definition.clone();
         if !matches!(definition.kind, CheckKind::Ttl(_)) {

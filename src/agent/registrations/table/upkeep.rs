@@ -219,7 +219,7 @@ impl RegistrationTable {
             let Some(newest) = newest else { continue };
             let plan =
                 EvictionPlan::new(&self.config, &self.rows, &self.rows[newest], Some(newest));
-            if let Ok(plan) = plan.fit_member() {
+            if let Ok(plan) = plan.rescue_member() {
                 let evicted = plan.finish();
                 self.evict_for(newest, &evicted);
             }

@@ -20,14 +20,15 @@ use quorate_table::{ActionOptions, SMALL_COMMAND_BYTES};
 
 use super::names::CONDITION_REJECTIONS;
 use crate::http::endpoint::take_or_reject;
-use crate::http::params::{KEEP_META, LARGE_META, WRITE_OPTIONS};
+use crate::http::params::{EDIT, KEEP_META, LARGE_META, WRITE_OPTIONS};
+use crate::http::pipeline::check_edits;
 use crate::http::request::{HttpRequest, parse_json};
 use crate::http::request_error::RequestError;
 use crate::http::response::{Retry, json, ok_json, problem_response};
 use crate::http::route::{ENTRY_REJECTIONS, HandlerResult, REGISTRY_FAILURES, Route};
 use crate::limits::Resource;
 use crate::registry::{BATCH_META_LEN_MAX, limit_metas};
-use crate::service::WriteRules;
+use crate::service::{WriteOptions, WriteRules};
 
 pub fn routes() -> Vec<Route> {
     vec![apply_route(), delete_prefix_route()]
@@ -45,7 +46,7 @@ fn apply_route() -> Route {
              malformed, the whole batch is rejected and nothing is applied. In `cp` a batch is one \
              log entry, so it is applied atomically. Lease commands are not allowed in a batch.",
         )
-        .params(&[KEEP_META, LARGE_META])
+        .params(&[KEEP_META, EDIT, LARGE_META])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .body::<BatchBody>()
@@ -66,11 +67,20 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     if body.len() > SMALL_COMMAND_BYTES {
         request.begin_bulk_command(options.deadline).await?;
     }
+    let body_len = body.len();
     let (actions, guards) = read_batch(&request, body, &action)?;
+    if guards.iter().flatten().any(|guard| matches!(guard, Guard::Prefix { .. })) {
+        request.count_as_page(body_len, options.deadline).await?;
+    }
+    if let (Some(guards), true) = (&guards, actions.is_empty()) {
+        return check_guards(&request, guards, options).await;
+    }
+
     let is_guarded = guards.is_some();
     let action = ActionOptions { is_late: request.is_late()?, ..action };
     let rules = WriteRules { epoch: request.read_epoch(&actions)?, guards, action };
     request.check_large_meta(&actions)?;
+    check_edits(&actions, &rules)?;
     let retry = Retry::for_actions(&actions, &rules);
 
     let caller = request.caller();
@@ -85,10 +95,25 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     Ok(request.command_response_with(result, retry, |outcomes, revision| match outcomes.first() {
         // The epoch and the guards belong to the whole batch, of which nothing was applied.
         Some(Outcome::Rejected(
-            rejection @ (Rejection::EpochStale { .. } | Rejection::GuardFailed { .. }),
+            rejection @ (Rejection::EpochStale { .. }
+            | Rejection::GuardFailed { .. }
+            | Rejection::PrefixChanged),
         )) => request.rejection_response(rejection, Some(FailureOutcome::NotApplied)),
         Some(Outcome::Rejected(_)) if is_guarded => problem_response(&first_rejection(outcomes)),
         _ => json(200, batch::results(outcomes, revision)),
+    }))
+}
+
+/// Responds to a batch without commands, whose guards only need a read.
+async fn check_guards(
+    request: &HttpRequest,
+    guards: &[Guard],
+    options: WriteOptions,
+) -> HandlerResult {
+    let result = request.service().check_guards(request.caller(), guards, options).await?;
+    Ok(request.command_response_with(result, Retry::Safe, |checked, revision| match checked {
+        Ok(()) => json(200, batch::results(&[], revision)),
+        Err(rejection) => request.rejection_response(rejection, Some(FailureOutcome::NotApplied)),
     }))
 }
 
@@ -110,7 +135,9 @@ fn read_batch(
 ) -> Result<(Vec<Action>, Option<Vec<Guard>>), RequestError> {
     let BatchBody { commands, guards } = parse_json(&body)?;
     let guards = request.read_guards(guards.as_deref())?;
-    if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
+    if (commands.is_empty() && guards.as_ref().is_none_or(Vec::is_empty))
+        || commands.len() > BATCH_LEN_MAX
+    {
         return Err(RequestError::malformed(format!(
             "commands must contain 1 to {BATCH_LEN_MAX} items"
         )));
@@ -152,6 +179,9 @@ fn delete_prefix_route() -> Route {
              The client needs write permission for the whole prefix. The outcome in an error \
              refers only to this page.",
         )
+        .params(&[EDIT.with_description(
+            "Delete only the names that are values with this stem. The prefix may then be empty.",
+        )])
         .params(WRITE_OPTIONS)
         .body::<DeletePrefixBody>()
         .json_response::<DeletedPageBody>(
@@ -162,9 +192,10 @@ fn delete_prefix_route() -> Route {
 }
 
 async fn delete_prefix(request: HttpRequest) -> HandlerResult {
-    let (options, _, body) = request.read_page_command().await?;
+    let (options, mut params, body) = request.read_page_command().await?;
+    let stem = params.parsed(&EDIT, str::parse)?;
     let deletion = parse_json::<DeletePrefixBody>(&body)?;
-    if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
+    if deletion.prefix.len() > IDENT_LEN_MAX || (deletion.prefix.is_empty() && stem.is_none()) {
         let reason = format!(
             "pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything"
         );
@@ -182,8 +213,10 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
     // The request is short, but the node holds a whole page until the batch is applied.
     take_or_reject(request.permit(), Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
-    let result =
-        request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
+    let result = request
+        .service()
+        .delete_prefix(request.caller(), request.mode, &deletion, stem, options)
+        .await?;
 
     // A retry could delete entries that were registered in the meantime.
     Ok(request.command_response_with(result, Retry::Unsafe, |page, _| ok_json(page)))

@@ -149,7 +149,7 @@ async fn join(request: HttpRequest) -> HandlerResult {
 
     let join = parse_optional_json::<JoinBody>(&body)?;
     let ttl_ms = join.ttl_ms;
-    let guards = request.read_guards(join.guards.as_deref())?;
+    let guards = request.read_name_guards(join.guards.as_deref())?;
     let rules = WriteRules { epoch: None, guards, action: params.action_options()? };
     request.put_entry(join.action(group, member)?, ttl_ms, rules, options).await
 }
@@ -195,7 +195,7 @@ fn http_sd_route() -> Route {
         )
         .params(&[GROUP])
         .params(ENTRY_OPTIONS)
-        .params(&[HIDDEN])
+        .params(&[HIDDEN.with_description("`cp`: with false, omit the hidden members.")])
         .params(&[ALLOW_UNSURE])
         .schema::<PrometheusTargetGroup>()
         .response(200, describe_response("The members, grouped by metadata.", JSON, targets))
@@ -203,7 +203,9 @@ fn http_sd_route() -> Route {
 }
 
 async fn http_sd(request: HttpRequest) -> HandlerResult {
-    let (options, mut params) = request.read_query()?;
+    let (mut options, mut params) = request.read_query()?;
+    // A failing instance has to stay a target, or no alert on `up == 0` fires.
+    options.include_hidden |= request.mode == Mode::Cp && request.header_flag(&HIDDEN)?.is_none();
     let allow_unsure = params.flag(&ALLOW_UNSURE)?;
     if allow_unsure && request.mode == Mode::Cp {
         return Err(RequestError::malformed(
@@ -269,7 +271,7 @@ async fn read_all_targets(
         // The list has no limit on its length, so its memory is charged as it grows.
         let mut added_bytes = 0;
         for entry in &entries {
-            added_bytes += targets.add(entry.holder_text(), &entry.meta);
+            added_bytes += targets.add(entry.holder_text(), &entry.meta, entry.hidden);
         }
         if !permit.take(Resource::ResponseBytes, added_bytes) {
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));

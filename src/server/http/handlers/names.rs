@@ -26,8 +26,8 @@ use super::waiting::WAIT;
 use crate::http::lists::{META, ROWS, WHOLE};
 use crate::http::openapi::NAME_ENTRY;
 use crate::http::params::{
-    self, AFTER, ENTRY_OPTIONS, KEEP_META, Kind, LARGE_META, LIMIT, LIST_OPTIONS, NAME, PREFIX,
-    Param, Params, RESERVE, TOKEN, WRITE_OPTIONS,
+    self, AFTER, EDIT, ENTRY_OPTIONS, KEEP_META, Kind, LARGE_META, LIMIT, LIST_OPTIONS, NAME,
+    PREFIX, Param, Params, RESERVE, TOKEN, WRITE_OPTIONS,
 };
 use crate::http::request::{HttpRequest, parse_json};
 use crate::http::request_error::RequestError;
@@ -54,6 +54,8 @@ const ONE_NAME: Param =
     Param::query("name", Kind::Text, "Only this name. Cannot be combined with prefix.");
 
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
+
+const LISTS: Param = Param::query("list", Kind::Flag, "Also return the names that have changed.");
 
 /// The rejections of a registration whose condition does not hold.
 pub const CONDITION_REJECTIONS: &[Code] =
@@ -104,7 +106,7 @@ fn register_route() -> Route {
              changes, and the fencing token stays the same. With `ttl_ms` every request has a new \
              lease, so a repeated request finds the name taken.",
         )
-        .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE, KEEP_META])
+        .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE, KEEP_META, EDIT])
         .params(WRITE_OPTIONS)
         .params(&[IF_MATCH, IF_NONE_MATCH, WAIT])
         .with_epoch()
@@ -130,7 +132,7 @@ async fn register(request: HttpRequest) -> HandlerResult {
     }
     let registration = parse_json::<RegisterBody>(&body)?;
     let ttl_ms = registration.ttl_ms;
-    let guards = request.read_guards(registration.guards.as_deref())?;
+    let guards = request.read_name_guards(registration.guards.as_deref())?;
     let action = registration.action(request.mode, name, condition)?;
     let rules = WriteRules { epoch: None, guards, action: params.action_options()? };
     match request.read_wait()? {
@@ -138,6 +140,9 @@ async fn register(request: HttpRequest) -> HandlerResult {
             "guards are checked once, and a waiter gets its name later: leave out either guards or \
              Quorate-Wait",
         )),
+        Some(_) if rules.action.edits.is_some() => {
+            Err(RequestError::malformed("an edit cannot wait: leave out edit= or Quorate-Wait"))
+        }
         // Boxed, so that the future of an ordinary write does not grow.
         Some(wait) => {
             Box::pin(request.register_in_turn(action, ttl_ms, wait, rules, options)).await
@@ -194,16 +199,18 @@ fn unregister_route() -> Route {
              deletes the current registration.",
         )
         .params(&[NAME, TOKEN.with_description("The fencing token of the registration to delete.")])
+        .params(&[EDIT])
         .params(WRITE_OPTIONS)
         .with_epoch()
         .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
+        .command_problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS, &[Code::NameTaken]])
 }
 
 async fn unregister(request: HttpRequest) -> HandlerResult {
     let (options, mut params, _) = request.read_command().await?;
     let action = Action::Unregister { name: request.path_param(&NAME)?, token: params.token()? };
-    request.execute(action, options).await
+    let rules = WriteRules { action: params.action_options()?, ..WriteRules::default() };
+    request.execute_by(action, rules, options).await
 }
 
 fn changed_route() -> Route {
@@ -213,7 +220,7 @@ fn changed_route() -> Route {
             "The check has the consistency of a read. `changed` is also true if the server cannot \
              know: without `since`, or if its history lacks that position.",
         )
-        .params(&[ONE_NAME, PREFIX, SINCE])
+        .params(&[ONE_NAME, PREFIX, SINCE, LISTS])
         .params(LIST_OPTIONS)
         .json_response::<ChangedBody>(200, "The result, and the position for the next check.")
         .problems(&[REGISTRY_FAILURES])
@@ -230,10 +237,11 @@ async fn changed(request: HttpRequest) -> HandlerResult {
         (None, prefix) => NameSelection::Prefix(prefix.unwrap_or_default().into_owned()),
     };
     let since = params.position(&SINCE)?;
+    let lists = params.flag(&LISTS)?;
 
     let result = request
         .service()
-        .changed(request.caller(), request.mode, &names, since.as_ref(), &options)
+        .changed(request.caller(), request.mode, &names, since.as_ref(), lists, &options)
         .await?;
     Ok(request.query_response_with(result, |body, _| ok_json(body)))
 }

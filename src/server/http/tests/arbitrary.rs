@@ -93,6 +93,7 @@ fn entry(mode: Mode, kind: EntryKind) -> impl Strategy<Value = Entry> {
         since: UnixMillis(since),
         hidden,
         lingering: false,
+        counters: None,
     })
 }
 

@@ -42,6 +42,7 @@ fn entry(at: usize) -> Entry {
         since: UnixMillis(0),
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 

@@ -32,6 +32,7 @@ fn entry(name: &str, revision: u64) -> Entry {
         since: UnixMillis(1_600_000_000_000),
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 

@@ -141,6 +141,8 @@ enum FrozenRejection {
     #[serde(skip)]
     Aborted,
     #[serde(skip)]
+    PrefixChanged,
+    #[serde(skip)]
     LeaseFull,
 }
 
@@ -157,6 +159,8 @@ struct FrozenEntry {
     hidden: bool,
     #[serde(skip)]
     lingering: bool,
+    #[serde(skip)]
+    counters: Option<Box<quorate_api::Counters>>,
 }
 
 #[derive(Serialize, Deserialize)]

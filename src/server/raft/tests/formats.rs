@@ -91,7 +91,9 @@ fn add_frozen<T: Debug + Frozen>(golden: &mut Golden, cases: Vec<(&'static str, 
 #[test]
 fn results_of_version_4_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", 4);
-    let rejections = rejections().into_iter().filter(|(_, it)| *it != Rejection::LeaseYielded);
+    let rejections = rejections()
+        .into_iter()
+        .filter(|(_, it)| !matches!(it, Rejection::LeaseYielded | Rejection::PrefixChanged));
     let rejections = rejections.map(|(label, it)| (label, Outcome::Rejected(it)));
     let member = Entry { holder: Holder::Member(text("workers"), text("m")), ..entry() };
     let cases = outcomes()
@@ -327,6 +329,7 @@ fn entry() -> Entry {
         since: UnixMillis(9),
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 
@@ -357,6 +360,7 @@ fn rejections() -> Vec<(&'static str, Rejection)> {
         Queued => Rejection::Queued { current: entry() },
         GuardFailed => Rejection::GuardFailed { name: text("billing"), current: Some(entry()) },
         Aborted => Rejection::Aborted,
+        PrefixChanged => Rejection::PrefixChanged,
         LeaseFull => Rejection::LeaseFull,
         LeaseYielded => Rejection::LeaseYielded,
     })
@@ -372,6 +376,7 @@ fn add_rejections(golden: &mut Golden) {
                 | Rejection::Queued { .. }
                 | Rejection::GuardFailed { .. }
                 | Rejection::Aborted
+                | Rejection::PrefixChanged
                 | Rejection::LeaseFull
                 | Rejection::LeaseYielded
         )

@@ -34,6 +34,7 @@ fn event(revision: u64, name: &str) -> ChangeSet {
         since: UnixMillis(0),
         hidden: false,
         lingering: false,
+        counters: None,
     };
     let changes = vec![Change::Registered { entry, previous: None }];
     ChangeSet { revision: Revision::Cp(revision), changes }

@@ -108,6 +108,7 @@ fn grant_of(GrantV3 { meta, lease, token, superseded, changed, node, since }: Gr
         node,
         since,
         updated: None,
+        counters: None,
         state: GrantState::Shown,
     }
 }

@@ -89,6 +89,8 @@ pub(super) enum LogRecord<'a> {
         ends_lingering: Option<bool>,
         #[n(13)]
         is_late: Option<bool>,
+        #[b(14)]
+        edits: Option<&'a str>,
     },
     #[n(1)]
     Expire {
@@ -152,6 +154,9 @@ pub(super) enum GuardRecord<'a> {
     Revision(#[b(0)] &'a str, #[n(1)] u64),
     #[n(2)]
     Absent(#[b(0)] &'a str),
+    /// The prefix, the count and the revision.
+    #[n(3)]
+    Prefix(#[b(0)] &'a str, #[n(1)] u64, #[n(2)] u64),
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -283,6 +288,7 @@ fn write_record(write: &Write) -> Option<LogRecord<'_>> {
         yields,
         ends_lingering,
         is_late,
+        edits,
         // The header's version says this.
         records_time: _,
         detaches_member,
@@ -310,6 +316,7 @@ fn write_record(write: &Write) -> Option<LogRecord<'_>> {
             .map(|it| YieldRecord { token: it.token, asker: author_text(&it.asker) }),
         ends_lingering: ends_lingering.then_some(true),
         is_late: is_late.then_some(true),
+        edits: edits.as_ref().map(|stem| stem.as_str()),
         author: author.as_ref().map(author_text),
         guards: guards.as_ref().map(|it| Guards(it.iter().map(GuardRecord::from).collect())),
     })
@@ -353,6 +360,7 @@ pub(super) fn decode_records(records: &[u8], version: u16) -> Result<LogCommand,
                 yields,
                 ends_lingering,
                 is_late,
+                edits,
             } => {
                 let options = ActionOptions {
                     keeps_metadata: keeps_metadata.unwrap_or(false),
@@ -363,6 +371,7 @@ pub(super) fn decode_records(records: &[u8], version: u16) -> Result<LogCommand,
                     yields: yields.map(Yield::try_from).transpose()?,
                     ends_lingering: ends_lingering.unwrap_or(false),
                     is_late: is_late.unwrap_or(false),
+                    edits: optional_text(edits)?,
                     records_time: version >= 5,
                     detaches_member: false,
                 };
@@ -470,11 +479,13 @@ impl TryFrom<YieldRecord<'_>> for Yield {
 
 impl<'a> From<&'a Guard> for GuardRecord<'a> {
     fn from(guard: &'a Guard) -> Self {
-        let name = guard.name().as_str();
         match guard {
-            Guard::Token(_, token) => Self::Token(name, token_number(*token)),
-            Guard::Revision(_, revision) => Self::Revision(name, revision_number(revision)),
-            Guard::Absent(_) => Self::Absent(name),
+            Guard::Token(name, token) => Self::Token(name.as_str(), token_number(*token)),
+            Guard::Revision(name, at) => Self::Revision(name.as_str(), revision_number(at)),
+            Guard::Absent(name) => Self::Absent(name.as_str()),
+            Guard::Prefix { prefix, count, revision } => {
+                Self::Prefix(prefix, *count, revision_number(revision))
+            }
         }
     }
 }
@@ -487,6 +498,9 @@ impl TryFrom<GuardRecord<'_>> for Guard {
             GuardRecord::Token(name, token) => Self::Token(text(name)?, Token::Cp(token)),
             GuardRecord::Revision(name, at) => Self::Revision(text(name)?, Revision::Cp(at)),
             GuardRecord::Absent(name) => Self::Absent(text(name)?),
+            GuardRecord::Prefix(prefix, count, at) => {
+                Self::Prefix { prefix: prefix.to_owned(), count, revision: Revision::Cp(at) }
+            }
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use minicbor::{Decode, Encode};
 use quorate_api::{
-    DeleteOutcome, Entry, Holder, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
+    Counters, DeleteOutcome, Entry, Holder, Meta, Outcome, Rejection, Revision, Token, UnixMillis,
 };
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serializer};
@@ -113,6 +113,8 @@ pub(super) enum OutcomeRecord<'a> {
     LeaseFull {},
     #[n(21)]
     LeaseYielded {},
+    #[n(22)]
+    PrefixChanged {},
 }
 
 /// An entry. `key` is its name or group, and `holder` is its owner or member.
@@ -142,6 +144,9 @@ pub(super) struct EntryRecord<'a> {
     pub hidden: Option<bool>,
     #[n(11)]
     pub lingering: Option<bool>,
+    /// The revision that created a value, and its number of locks.
+    #[n(12)]
+    pub counters: Option<(u64, u64)>,
 }
 
 pub fn serialize<S: Serializer>(
@@ -211,6 +216,7 @@ impl<'a> From<&'a Outcome> for OutcomeRecord<'a> {
                 Rejection::Aborted => Self::Aborted {},
                 Rejection::LeaseFull => Self::LeaseFull {},
                 Rejection::LeaseYielded => Self::LeaseYielded {},
+                Rejection::PrefixChanged => Self::PrefixChanged {},
             },
         }
     }
@@ -261,6 +267,7 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
             Record::Aborted {} => Rejection::Aborted,
             Record::LeaseFull {} => Rejection::LeaseFull,
             Record::LeaseYielded {} => Rejection::LeaseYielded,
+            Record::PrefixChanged {} => Rejection::PrefixChanged,
         };
         Ok(Self::Rejected(rejection))
     }
@@ -268,7 +275,18 @@ impl TryFrom<OutcomeRecord<'_>> for Outcome {
 
 impl<'a> From<&'a Entry> for EntryRecord<'a> {
     fn from(entry: &'a Entry) -> Self {
-        let Entry { holder, meta, lease, token, revision, node, since, hidden, lingering } = entry;
+        let Entry {
+            holder,
+            meta,
+            lease,
+            token,
+            revision,
+            node,
+            since,
+            hidden,
+            lingering,
+            counters,
+        } = entry;
         let (is_member, key, holder) = match holder {
             Holder::Owner(name, owner) => (false, name.as_str(), owner.as_str()),
             Holder::Member(group, member) => (true, group.as_str(), member.as_str()),
@@ -286,6 +304,7 @@ impl<'a> From<&'a Entry> for EntryRecord<'a> {
             is_meta_omitted: meta.is_omitted().then_some(true),
             hidden: hidden.then_some(true),
             lingering: lingering.then_some(true),
+            counters: counters.as_ref().map(|it| (it.created, it.locks)),
         }
     }
 }
@@ -313,6 +332,7 @@ impl TryFrom<EntryRecord<'_>> for Entry {
             since: UnixMillis(record.since),
             hidden: record.hidden == Some(true),
             lingering: record.lingering == Some(true),
+            counters: record.counters.map(|(created, locks)| Counters { created, locks }.into()),
         })
     }
 }

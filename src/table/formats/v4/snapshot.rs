@@ -4,7 +4,7 @@
 use std::io;
 
 use minicbor::{Decode, Decoder, Encode};
-use quorate_api::{EndKind, PastReason, UnixMillis};
+use quorate_api::{Counters, EndKind, PastReason, UnixMillis};
 
 use super::credentials::EditRecord;
 use super::{TermsRecord, append, author_of, author_text, meta_of, meta_text, optional_text, text};
@@ -198,6 +198,9 @@ pub(super) struct GrantRecord<'a> {
     pub lingers: Option<bool>,
     #[n(8)]
     pub updated: Option<u64>,
+    /// The revision that created a value, and its number of locks.
+    #[n(9)]
+    pub counters: Option<(u64, u64)>,
 }
 
 pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result<()> {
@@ -435,7 +438,18 @@ fn lease_end(is_revoked: bool) -> LeaseEnd {
 
 impl<'a> From<&'a Grant> for GrantRecord<'a> {
     fn from(grant: &'a Grant) -> Self {
-        let Grant { meta, lease, token, superseded, changed, node, since, updated, state } = grant;
+        let Grant {
+            meta,
+            lease,
+            token,
+            superseded,
+            changed,
+            node,
+            since,
+            updated,
+            state,
+            counters,
+        } = grant;
         Self {
             token: *token,
             changed: *changed,
@@ -446,6 +460,7 @@ impl<'a> From<&'a Grant> for GrantRecord<'a> {
             superseded: *superseded,
             lingers: (*state != GrantState::Shown).then_some(*state == GrantState::Lingering),
             updated: updated.map(|at| at.0),
+            counters: counters.map(|it| (it.created, it.locks)),
         }
     }
 }
@@ -454,8 +469,18 @@ impl TryFrom<GrantRecord<'_>> for Grant {
     type Error = Damage;
 
     fn try_from(record: GrantRecord) -> Result<Self, Damage> {
-        let GrantRecord { token, changed, node, since, lease, meta, superseded, lingers, updated } =
-            record;
+        let GrantRecord {
+            token,
+            changed,
+            node,
+            since,
+            lease,
+            meta,
+            superseded,
+            lingers,
+            updated,
+            counters,
+        } = record;
         let state = match lingers {
             None => GrantState::Shown,
             Some(false) => GrantState::Hidden,
@@ -465,6 +490,7 @@ impl TryFrom<GrantRecord<'_>> for Grant {
         let lease = optional_text(lease)?;
         let since = UnixMillis(since);
         let updated = updated.map(UnixMillis);
-        Ok(Self { meta, lease, token, superseded, changed, node, since, updated, state })
+        let counters = counters.map(|(created, locks)| Counters { created, locks });
+        Ok(Self { meta, lease, token, superseded, changed, node, since, updated, state, counters })
     }
 }

@@ -451,6 +451,7 @@ fn rejection_text(rejection: &Rejection) -> String {
         Rejection::EpochStale { epoch } => format!("refused: the lease has epoch {epoch}"),
         Rejection::Queued { current } => format!("queued behind {}", current.holder_text()),
         Rejection::GuardFailed { name, current } => format!("refused: {name}, {}", now(current)),
+        Rejection::PrefixChanged => "refused: a prefix has changed".to_owned(),
         Rejection::Aborted => "aborted".to_owned(),
         Rejection::LeaseFull => "refused: the lease holds too much".to_owned(),
         Rejection::LeaseYielded => "refused: the lease was asked to yield".to_owned(),

@@ -176,7 +176,9 @@ impl Model {
     fn end_lingering(&mut self, number: u64, at: UnixMillis) {
         let ModelLease { info, end, .. } = self.leases[&number].clone();
         for entry in self.present_entries(&info.lease) {
-            if let Some(inherited) = self.inherited(&entry) {
+            if let Some(inherited) = self.inherited(&entry)
+                && !entry.is_deleted_value()
+            {
                 self.grant(self.renumbered(Entry { since: at, ..inherited }));
             }
         }

@@ -1,10 +1,11 @@
-//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24 to C26 and H11. It
+//! A model of the table, written from the rules C1, C5 to C7, C21, C22, C24 to C27 and H11. It
 //! has no indexes, and keeps every version of everything, so it can say what was true at any time.
 //!
-//! This file has the state and its queries, [`writes`] the commands of clients, and [`leases`] the
-//! ends of leases.
+//! This file has the state and its queries, [`writes`] the commands of clients, [`values`] their
+//! edits, and [`leases`] the ends of leases.
 
 mod leases;
+mod values;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};

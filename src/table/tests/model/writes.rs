@@ -68,25 +68,36 @@ impl Model {
         fenced: Option<&Rejection>,
     ) -> Result<(), (usize, Rejection)> {
         let Some(guards) = &write.guards else { return Ok(()) };
-        for guard in guards {
-            let current = self.current(&Key::Name(guard.name().to_string()));
-            match (guard, &current) {
-                (Guard::Absent(_), None) => {}
-                (Guard::Token(_, token), Some(entry))
-                    if entry.token == *token && !entry.lingering => {}
-                (Guard::Revision(_, revision), Some(entry)) if entry.revision == *revision => {}
-                _ => {
-                    return Err((
-                        0,
-                        Rejection::GuardFailed { name: guard.name().clone(), current },
-                    ));
-                }
-            }
-        }
+        self.guards_hold(guards, self.revision()).map_err(|rejection| (0, rejection))?;
 
         let mut trial = self.clone();
         for (index, command) in write.commands.iter().enumerate() {
             trial.apply_command(command, write.by.as_ref(), fenced).map_err(|it| (index, it))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the rejection of the first guard that does not hold at a revision.
+    pub fn guards_hold(&self, guards: &[Guard], at: u64) -> Result<(), Rejection> {
+        let number = |revision: &Revision| revision.to_string().parse::<u64>().unwrap();
+        for guard in guards {
+            if let Guard::Prefix { prefix, count, revision } = guard {
+                let has_prefix = |key: &Key| matches!(key, Key::Name(it) if it.starts_with(prefix));
+                let names = Vec::from_iter(self.entries(Key::Name(prefix.clone()), has_prefix, at));
+                let has_changed = names.iter().any(|it| number(&it.revision) > number(revision));
+                if has_changed || number(revision) > at || names.len() as u64 != *count {
+                    return Err(Rejection::PrefixChanged);
+                }
+            }
+
+            let Some(name) = guard.name().cloned() else { continue };
+            match (guard, self.entry(&Key::Name(name.to_string()), at).cloned()) {
+                (Guard::Absent(_), None) => {}
+                (Guard::Token(_, token), Some(entry))
+                    if entry.token == *token && !entry.lingering => {}
+                (Guard::Revision(_, revision), Some(entry)) if entry.revision == *revision => {}
+                (_, current) => return Err(Rejection::GuardFailed { name, current }),
+            }
         }
         Ok(())
     }
@@ -136,6 +147,9 @@ impl Model {
         command: &Command,
         by: Option<&CredentialName>,
     ) -> Result<Outcome, Rejection> {
+        if let Some(result) = self.edit(command, by) {
+            return result;
+        }
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
                 let new = self.new_entry(
@@ -169,7 +183,7 @@ impl Model {
     }
 
     /// Returns the entry that a command asks for, unless its lease belongs to another credential.
-    fn new_entry(
+    pub(super) fn new_entry(
         &self,
         command: &Command,
         holder: Holder,
@@ -197,6 +211,7 @@ impl Model {
             since: command.at,
             hidden: false,
             lingering: false,
+            counters: None,
         }))
     }
 
@@ -254,7 +269,7 @@ impl Model {
         }
     }
 
-    fn serve_name(&mut self, key: &Key, at: Option<UnixMillis>) {
+    pub(super) fn serve_name(&mut self, key: &Key, at: Option<UnixMillis>) {
         let first = self.waiters.iter().position(|it| Key::of(&it.holder) == *key);
         if let (Some(first), None) = (first, self.current(key)) {
             let waiter = self.waiters.remove(first);
@@ -263,7 +278,11 @@ impl Model {
     }
 
     /// Follows the table of protocol C6, row by row.
-    fn register(&mut self, mut new: Entry, condition: &Condition) -> Result<Outcome, Rejection> {
+    pub(super) fn register(
+        &mut self,
+        mut new: Entry,
+        condition: &Condition,
+    ) -> Result<Outcome, Rejection> {
         let current = self.current(&Key::of(&new.holder));
 
         // A client that has seen a name linger may change it under its ended lease.

@@ -77,6 +77,22 @@ fn a_reload_follows_the_files_and_keeps_what_requests_have_added() {
 }
 
 #[test]
+fn g9_an_invalid_check_of_the_machine_is_critical_from_the_start() {
+    let dir = ConfigDir(temporary());
+    let check = |ttl| json!({ "check": { "id": "disk", "ttl": ttl } });
+    dir.write("disk.json", check("1hour"));
+    dir.write("web.json", json!({ "service": { "name": "web", "port": 80 } }));
+    let (_nodes, agent) = node_and_agent(&dir.flags());
+    until("it is listed", || agent.get("/v1/catalog/service/web").json()[0].is_object());
+    assert_eq!((agent.check_status("disk"), agent.members("web")), (json!("critical"), Ok(vec![])));
+
+    dir.write("disk.json", check("1h"));
+    dir.reload(&agent);
+    agent.put("check/pass/disk", &Value::Null);
+    agent.wait_members("web", &["web"]);
+}
+
+#[test]
 fn a_bad_file_never_removes_a_running_service() {
     let team = Credential::exact("team", &["web"]);
     let node = GuardedNode::start(&[&team.line]);

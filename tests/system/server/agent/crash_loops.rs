@@ -173,3 +173,18 @@ fn every_start_of_a_long_crash_loop_registers() {
         wait_listed(&agent, "web-300");
     }
 }
+
+#[test]
+fn a_healthy_instance_without_a_port_is_never_evicted() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    for id in ["a", "b", "c"] {
+        agent.put("service/register", &padded(id, 0, "passing", 4_500));
+    }
+    let register = "PUT /v1/agent/service/register";
+    let body = padded("d", 0, "passing", 4_500).to_string();
+    assert_error(&agent.call(register, &body), 413, "its own port");
+
+    agent.put("check/fail/service:b", &Value::Null);
+    assert_eq!(agent.call(register, &body).status, 200);
+    agent.wait_members("web", &["a", "c", "d"]);
+}

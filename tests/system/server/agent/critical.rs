@@ -34,6 +34,8 @@ fn assert_listed_without_traffic(agent: &Agent, port: u16) {
         assert!(agent.ask("web.service.quorate", kind).answers.is_empty());
     }
     assert_eq!(at_server(port, "GET", "cp/groups/web/members", &Value::Null)["members"], json!([]));
+    let targets = at_server(port, "GET", "cp/groups/web/http_sd", &Value::Null);
+    assert_eq!(targets[0]["labels"]["__meta_quorate_hidden"], "true");
 }
 
 #[test]
@@ -82,4 +84,22 @@ fn g6_the_instances_of_a_dead_machine_are_critical_and_those_of_a_stopped_agent_
     let _restarted = Agent::start(&[port], &flags);
     observer.wait_members("web?passing", &["a"]);
     wait_critical(&observer, &[]);
+}
+
+#[test]
+fn g6_an_agent_deletes_the_lingering_instances_of_its_machine_that_it_no_longer_has() {
+    let (nodes, dying) = node_and_agent(&["--node-name", "n1"]);
+    let neighbour = Agent::start(&[nodes.http_port(0)], &["--node-name", "n2"]);
+    dying.put("service/register", &web("a", 80, json!({})));
+    neighbour.put("service/register", &web("b", 81, json!({})));
+    dying.wait_members("web", &["a", "b"]);
+    drop((dying, neighbour));
+
+    // As after the restore of a backup, the registry has a lease that this agent does not know.
+    let agent = Agent::start(&[nodes.http_port(0)], &["--node-name", "n1"]);
+    agent.wait_members("web", &[]);
+    until("only the instance of the dead machine is left", || {
+        let listed = agent.get("/v1/catalog/service/web").json();
+        listed[0]["ServiceID"] == "b" && listed[1].is_null()
+    });
 }

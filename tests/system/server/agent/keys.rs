@@ -7,11 +7,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use test_support::certificates::Authority;
 use test_support::nodes::Nodes;
-use test_support::temporary;
+use test_support::{temporary, until};
 
 use super::relay::{Relay, RelayFault};
 use super::support::{
-    Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent,
+    Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, join, node_and_agent,
 };
 use crate::security::SingleNode;
 
@@ -110,7 +110,7 @@ fn a_restart_of_the_agent_changes_no_index_of_unchanged_keys() {
 }
 
 #[test]
-fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
+fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read_one_by_one() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     assert_eq!(agent.get("/v1/kv/?keys").json(), json!([]));
@@ -134,10 +134,11 @@ fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
             &json!({ "commands": Vec::from_iter((0..600).map(register)) }),
         );
     }
-    assert_eq!(agent.get("/v1/kv/job/?keys").json().as_array().unwrap().len(), 1_200);
-    for call in ["PUT /v1/kv/job/0-0", "DELETE /v1/kv/job/0-0", "DELETE /v1/kv/?recurse"] {
+    assert_eq!(agent.get("/v1/kv/?keys&separator=/").json(), json!(["app/", "apple"]));
+    for call in ["PUT /v1/kv/job/0-0", "DELETE /v1/kv/job/0-0"] {
         assert_error(&agent.call(call, ""), 409, "quorate unregister");
     }
+    assert!(agent.write("DELETE /v1/kv/job/?recurse", ""));
     assert_eq!(agent.value("job/0-0").unwrap(), "worker-7");
     assert_eq!(
         at_server(port, "GET", "cp/names/apple", &Value::Null)["meta"],
@@ -177,7 +178,7 @@ fn a_cas_that_loses_a_race_after_its_read_changes_nothing() {
             assert_eq!(stale.response().body, "false", "{mode} {method} {values:?}");
             assert_eq!(fast.value("a").as_deref(), values.last().copied());
         }
-        // An unconditional write is retried, and succeeds.
+        // An unconditional write succeeds.
         relay.set(RelayFault::HoldNextCommand);
         let plain = slow.send("PUT /v1/kv/a", "", b"last");
         relay.wait_for(RelayFault::Holding);
@@ -188,6 +189,52 @@ fn a_cas_that_loses_a_race_after_its_read_changes_nothing() {
             ("true".to_owned(), "last".to_owned())
         );
     }
+}
+
+#[test]
+fn g2_all_of_200_concurrent_writes_of_one_key_succeed_through_distant_agents() {
+    let nodes = Nodes::start(1, &[]);
+    let relay = Relay::start(nodes.http_port(0));
+    let agents = [(); 3].map(|()| Agent::start(&[relay.port], &["--timeout-ms", "5000"]));
+    relay.set(RelayFault::Distance);
+
+    let put = |at: usize| agents[at % 3].send("PUT /v1/kv/a", "", at.to_string().as_bytes());
+    for pending in Vec::from_iter((0..200).map(put)) {
+        assert_eq!(pending.response().body, "true");
+    }
+}
+
+#[test]
+fn a_stale_read_says_how_old_it_is() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let agent = Agent::start(&[nodes.http_port(0)], &[]);
+    join(nodes.http_port(0), "cp", "web", &["a:1"], &[]);
+    agent.wait_members("web", &["a:1"]);
+    let age =
+        |path| agent.get(path).header("X-Consul-LastContact").unwrap().parse::<u64>().unwrap();
+    assert_eq!(age("/v1/catalog/services"), 0);
+    // LuaJIT would send a longer index back rounded.
+    assert!(index(&agent.get("/v1/catalog/services")) < 10_u64.pow(14));
+
+    nodes.isolate(0);
+    for path in ["/v1/kv/a?stale", "/v1/kv/?keys&stale", "/v1/catalog/services?stale"] {
+        until(&format!("{path} is old"), || age(path) > 1_000);
+    }
+}
+
+#[test]
+fn the_age_of_the_catalog_includes_the_silence_before_it_was_noticed() {
+    let (nodes, agent) = node_and_agent(&[]);
+    join(nodes.http_port(0), "cp", "web", &["a:1"], &[]);
+    agent.wait_members("web", &["a:1"]);
+    kill_process(Pid::from_raw(nodes.pid(0) as i32).unwrap(), Signal::STOP).unwrap();
+    let paused_at = Instant::now();
+    agent.wait_current(false);
+
+    let silence = paused_at.elapsed().as_millis() as u64;
+    let response = agent.get("/v1/catalog/services");
+    let age = response.header("X-Consul-LastContact").unwrap().parse::<u64>().unwrap();
+    assert!(age + 1_500 > silence, "{age} ms after {silence} ms");
 }
 
 #[test]

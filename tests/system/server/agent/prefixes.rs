@@ -39,10 +39,9 @@ fn an_idle_blocking_query_transfers_no_value_while_other_keys_change() {
                 );
             }
         });
-        // A query for one key begins with a read, so the first rounds may contain a value.
-        until("three rounds of confirmations carry no value", || {
-            relay.bytes_during(3 * paths.len()) < VALUE_LEN
-        });
+        // A query for one key begins with a read, so the first rounds may contain a value. The
+        // stale queries share one confirmation, and the others another.
+        until("three rounds carry no value", || relay.bytes_during(3 * 2) < VALUE_LEN);
         drop(stop);
         writer.join().unwrap();
 
@@ -103,14 +102,10 @@ fn list_and_delete(count: usize, value_len: usize) {
         }
         assert_error(&agent.get("/v1/kv/big/?recurse"), 413, "--memory");
 
-        // A name on the last page that no agent wrote prevents the deletion of the first page too.
         let foreign = format!("{mode}/names/big%2Fz");
         at_server(port, "PUT", &foreign, &json!({ "owner": "worker-7" }));
-        assert_error(&agent.call("DELETE /v1/kv/big/?recurse", ""), 409, "quorate unregister");
-        assert!(agent.value(&keys[0]).is_some());
-        at_server(port, "DELETE", &foreign, &Value::Null);
-
         assert!(agent.write("DELETE /v1/kv/big/?recurse", ""));
         assert_eq!(agent.get("/v1/kv/?keys").json(), json!(["template"]));
+        assert_eq!(agent.value("big/z").unwrap(), "worker-7");
     }
 }

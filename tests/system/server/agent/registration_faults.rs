@@ -118,6 +118,13 @@ fn an_old_file_is_read_but_its_statuses_are_not_trusted() {
     for id in ["service:checked:1", "service:checked:2", "service:checked:3"] {
         assert_eq!(agent.check_status(id), "critical");
     }
+
+    drop(agent);
+    fs::copy(root().join("tests/data/golden/registrations-v1-server-name.json"), &file).unwrap();
+    let agent = Agent::start(&[nodes.http_port(0)], &flags);
+    agent.put("service/register", &web("a", 81, json!({})));
+    let saved = fs::read_to_string(&file).unwrap();
+    assert_eq!(saved.matches(r#""server_name":"web.example""#).count(), 2);
 }
 
 #[test]

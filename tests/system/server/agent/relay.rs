@@ -17,6 +17,8 @@ pub enum RelayFault {
     Silence,
     /// Each connection carries 50 kB per second.
     Congestion,
+    /// Everything takes 20 ms in each direction.
+    Distance,
     /// The next command reaches the server, but its connection is closed before the response.
     LoseNextResponse,
     /// The relay holds back the next command, and changes the fault to `Holding`.
@@ -123,9 +125,12 @@ impl RelayState {
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             self.bytes.fetch_add(len, Ordering::SeqCst);
             self.queries.fetch_add(buffer[..len].starts_with(b"GET ").into(), Ordering::SeqCst);
-            if *self.fault.lock().unwrap() == RelayFault::Congestion {
-                thread::sleep(Duration::from_micros(20) * len as u32);
-            }
+            let delay = match *self.fault.lock().unwrap() {
+                RelayFault::Congestion => Duration::from_micros(20) * len as u32,
+                RelayFault::Distance => Duration::from_millis(20),
+                _ => Duration::ZERO,
+            };
+            thread::sleep(delay);
             let is_silent = *self.fault.lock().unwrap() == RelayFault::Silence;
             if !is_silent
                 && (!should_continue(&buffer[..len]) || to.write_all(&buffer[..len]).is_err())
@@ -152,6 +157,7 @@ impl RelayState {
             RelayFault::None
             | RelayFault::Silence
             | RelayFault::Congestion
+            | RelayFault::Distance
             | RelayFault::Holding => false,
         }
     }

@@ -57,6 +57,43 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
 }
 
 #[test]
+fn a_lock_counts_its_holders_and_only_their_machine_finds_its_name_in_their_session() {
+    let nodes = Nodes::start(1, &[]);
+    let agents = ["a", "b"].map(|node| Agent::start(&[nodes.http_port(0)], &["--node-name", node]));
+    assert!(agents[0].write("PUT /v1/kv/lock", ""));
+    let created = agents[0].get("/v1/kv/lock").json()[0]["ModifyIndex"].take();
+
+    for (at, shown) in [["a", ""], ["", "b"]].into_iter().enumerate() {
+        let session = create(&agents[at], &json!({ "TTL": "1m", "LockDelay": "1ms" }));
+        assert!(acquire(&agents[at], &session) && agents[0].write("PUT /v1/kv/lock", "plain"));
+        let info = format!("/v1/session/info/{session}");
+        assert_eq!(agents.each_ref().map(|it| it.get(&info).json()[0]["Node"].take()), shown);
+
+        assert!(agents[0].write(&format!("PUT /v1/session/destroy/{session}"), ""));
+        let key = &agents[0].get("/v1/kv/lock").json()[0];
+        assert_eq!((&key["LockIndex"], &key["CreateIndex"]), (&json!(at + 1), &created));
+    }
+}
+
+#[test]
+fn g4_a_deletion_does_not_end_the_lock_delay() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    let [holder, next] =
+        [(); 2].map(|()| create(&agent, &json!({ "TTL": "1m", "LockDelay": "1m" })));
+    assert!(
+        acquire(&agent, &holder) && agent.write(&format!("PUT /v1/session/destroy/{holder}"), "")
+    );
+
+    let txn = r#"[{"KV":{"Verb":"delete-tree","Key":""}}]"#;
+    for call in ["DELETE /v1/kv/lock", "DELETE /v1/kv/?recurse", "PUT /v1/txn"] {
+        assert_eq!(agent.call(call, txn).status, 200, "{call}");
+        assert_eq!((agent.value("lock"), agent.get("/v1/kv/?keys").json()), (None, json!([])));
+        assert!(!acquire(&agent, &next), "{call}");
+        assert!(agent.write("PUT /v1/kv/lock?cas=0", "again") && !acquire(&agent, &next));
+    }
+}
+
+#[test]
 fn a_session_is_a_lease_of_twice_its_ttl_that_only_a_server_renews() {
     let (mut nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use test_support::nodes::{HttpResponse, Nodes};
 
 use super::relay::{Relay, RelayFault};
-use super::support::{Agent, Credential, GuardedNode, assert_error, node_and_agent};
+use super::support::{Agent, Credential, GuardedNode, assert_error, node_and_agent, put_keys};
 
 fn operation(verb: &str, key: &str, mut fields: Value) -> Value {
     fields["Verb"] = json!(verb);
@@ -75,6 +75,39 @@ fn g2_a_transaction_fails_if_a_key_that_it_has_only_checked_changes_before_its_c
     assert!(fast.write("PUT /v1/kv/a", "1"));
     relay.set(RelayFault::None);
     assert_eq!((pending.response().status, fast.value("b")), (409, None));
+}
+
+#[test]
+fn g2_a_tree_is_deleted_whole_without_being_sent_to_the_agent() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let relay = Relay::start(port);
+    let slow = Agent::start(&[relay.port], &["--timeout-ms", "5000", "--prefix", "other"]);
+    let fast = Agent::start(&[port], &[]);
+    put_keys(&fast, port, "cp", 3_000, (1..1_000).map(|at| format!("t/{at}")));
+
+    let operations = json!([operation("delete-tree", "t/", json!({}))]);
+    relay.set(RelayFault::HoldNextCommand);
+    let pending = slow.send("PUT /v1/txn", "", operations.to_string().as_bytes());
+    relay.wait_for(RelayFault::Holding);
+    assert!(fast.write("PUT /v1/kv/t/late", "1"));
+    relay.set(RelayFault::None);
+    assert_eq!((pending.response().status, fast.get("/v1/kv/t/?keys").status), (200, 404));
+    assert!(relay.take_bytes() < 1_000_000);
+}
+
+#[test]
+fn a_transaction_reads_an_absent_key_as_empty_and_fails_in_the_words_of_consul() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    let pair =
+        &txn(&agent, &[operation("get-or-empty", "a", json!({}))]).json()["Results"][0]["KV"];
+    assert_eq!(json!([pair["Key"], pair["Value"], pair["ModifyIndex"]]), json!(["a", null, 0]));
+
+    assert!(agent.write("PUT /v1/kv/a", "1"));
+    for (verb, text) in [("cas", "failed to set key"), ("delete-cas", "failed to delete key")] {
+        let response = txn(&agent, &[operation(verb, "a", json!({ "Index": 1 }))]);
+        assert!(response.body.contains(text), "{response:?}");
+    }
 }
 
 #[test]

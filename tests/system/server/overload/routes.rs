@@ -96,7 +96,9 @@ fn all_requests(port: u16) -> Vec<RouteRequest> {
     for (template, operations) in description["paths"].as_object().unwrap() {
         let mut paths = Vec::from(["cp", "ap"].map(|mode| fill_in(template, mode)));
         paths.dedup();
-        paths.retain(|path| !(path.starts_with("/v1/ap/") && path.ends_with("/history")));
+        let needs_cp =
+            ["/history", "/yield", "/{semaphore}"].iter().any(|it| template.ends_with(it));
+        paths.retain(|path| !(path.starts_with("/v1/ap/") && needs_cp));
         for (method, operation) in operations.as_object().unwrap() {
             let bodies = match operation.get("requestBody") {
                 Some(_) => bodies_of(template).iter().map(Value::to_string).collect(),
@@ -123,7 +125,7 @@ fn fill_in(template: &str, mode: &str) -> String {
         "{mode}" => mode,
         "{group}" => "group-0",
         "{id}" => id,
-        "{name}" | "{member}" | "{owner}" | "{credential}" => "greedy",
+        "{name}" | "{semaphore}" | "{member}" | "{owner}" | "{credential}" => "greedy",
         "watch" => "watch?initial=true",
         "relay" => "relay?path=/v1/cluster/self-check",
         _ if segment.starts_with('{') => panic!("add a value for {segment}"),
@@ -153,6 +155,7 @@ fn bodies_of(template: &str) -> Vec<Value> {
             joins(0, 250),
             json!({"commands": vec![large_join; 60]}),
         ],
+        "/semaphores/{semaphore}" => vec![json!({"owner": "a", "limit": 2, "lease": "greedy"})],
         "/lookup" => {
             vec![json!({"names": vec!["greedy"; 32]}), json!({"names": vec!["greedy"; 1_000]})]
         }

@@ -26,7 +26,7 @@ fn c22_a_deposed_leader_cannot_overwrite_the_checkpoint_of_its_successor() {
         drop(alice);
         sleep(Duration::from_secs(12)).await;
 
-        let name = deposed.name().clone();
+        let name = deposed.name().unwrap().clone();
         let failed = |current| Rejection::GuardFailed { name: name.clone(), current };
         assert_eq!(save(deposed.clone(), 2).await.unwrap_err().rejection(), Some(&failed(None)));
 

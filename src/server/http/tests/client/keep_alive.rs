@@ -48,6 +48,7 @@ fn entry(owner: &str) -> Entry {
         since: UnixMillis(1_600_000_000_000),
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 

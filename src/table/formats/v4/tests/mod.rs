@@ -76,12 +76,15 @@ fn actions() -> Cases<ActionRecord<'static>> {
     })
 }
 
-fn guards() -> Cases<GuardRecord<'static>> {
-    variants!(GuardRecord {
+fn guards(version: u16) -> Cases<GuardRecord<'static>> {
+    let mut records = variants!(GuardRecord {
         Token => GuardRecord::Token("a", 5),
         Revision => GuardRecord::Revision("b", 300),
         Absent => GuardRecord::Absent("c"),
-    })
+        Prefix => GuardRecord::Prefix("d/", 2, 301),
+    });
+    records.retain(|(_, record)| version >= 5 || !matches!(record, GuardRecord::Prefix(..)));
+    records
 }
 
 fn define(flags: Flags) -> EditRecord {
@@ -125,13 +128,14 @@ fn write(version: u16, flags: Flags) -> LogRecord<'static> {
         first_revision: Some(1 << 50),
         keeps_metadata: flags.optional(1),
         waits: flags.optional(2),
-        guards: Some(Guards(values(guards()).collect())),
+        guards: Some(Guards(values(guards(version)).collect())),
         author: Some("author"),
         hides_members: flags.optional(3),
         terms: TERMS,
         yields: (version >= 5).then_some(YieldRecord { token: 6, asker: "asker" }),
         ends_lingering: (version >= 5 && flags.has(4)).then_some(true),
         is_late: (version >= 5 && flags.has(5)).then_some(true),
+        edits: (version >= 5).then_some("stem"),
     }
 }
 
@@ -165,6 +169,7 @@ fn grant(version: u16, lingers: Option<bool>) -> GrantRecord<'static> {
         superseded: Some(4),
         lingers,
         updated: (version >= 5).then_some(1_750),
+        counters: (version >= 5).then_some((5, 2)),
     }
 }
 
@@ -225,7 +230,7 @@ fn rows(version: u16) -> Cases<RowRecord<'static>> {
     })
 }
 
-fn entry(flags: Flags) -> EntryRecord<'static> {
+fn entry(version: u16, flags: Flags) -> EntryRecord<'static> {
     EntryRecord {
         is_member: flags.has(0),
         key: "key",
@@ -239,12 +244,13 @@ fn entry(flags: Flags) -> EntryRecord<'static> {
         is_meta_omitted: flags.optional(1),
         hidden: flags.optional(2),
         lingering: flags.optional(3),
+        counters: (version >= 5).then_some((5, 2)),
     }
 }
 
 fn outcomes(version: u16) -> Cases<OutcomeRecord<'static>> {
     use OutcomeRecord::*;
-    let entry = || entry(Flags::ALL);
+    let entry = || entry(version, Flags::ALL);
     let mut records = variants!(OutcomeRecord {
         Granted => Granted { entry: entry() },
         Held => Held { entry: entry() },
@@ -268,8 +274,11 @@ fn outcomes(version: u16) -> Cases<OutcomeRecord<'static>> {
         Aborted => Aborted {},
         LeaseFull => LeaseFull {},
         LeaseYielded => LeaseYielded {},
+        PrefixChanged => PrefixChanged {},
     });
-    records.retain(|(_, record)| version >= 5 || !matches!(record, LeaseYielded {}));
+    records.retain(|(_, record)| {
+        version >= 5 || !matches!(record, LeaseYielded {} | PrefixChanged {})
+    });
     records
 }
 
@@ -322,7 +331,7 @@ fn every_field_and_variant_has_its_golden_bytes() {
         let mut records = Records { golden, version };
         records.add_variants(conditions());
         records.add_variants(actions());
-        records.add_variants(guards());
+        records.add_variants(guards(version));
         records.add_variants(edits());
         records.add_variants(log_records(version));
         records.add_variants(rows(version));
@@ -332,7 +341,9 @@ fn every_field_and_variant_has_its_golden_bytes() {
 
         records.add(Flags::each(&["inspect", "backup", "admin"], define));
         records.add(writes(version));
-        records.add(Flags::each(&["a member", "omitted", "hidden", "lingering"], entry));
+        records.add(Flags::each(&["a member", "omitted", "hidden", "lingering"], |it| {
+            entry(version, it)
+        }));
 
         let name =
             |state| RowRecord::Name { name: "name", owner: "owner", grant: grant(version, state) };
@@ -371,7 +382,7 @@ fn every_field_survives_the_conversion_to_the_tables_types() {
     // Omitted metadata has no text.
     let held = |flags: Flags| {
         let meta = if flags.has(1) { Some("{}") } else { META };
-        OutcomeRecord::Held { entry: EntryRecord { meta, ..entry(flags) } }
+        OutcomeRecord::Held { entry: EntryRecord { meta, ..entry(VERSION_MAX, flags) } }
     };
     for (label, record) in Flags::each(&["a member", "omitted", "hidden", "lingering"], held) {
         let bytes = encode(&record);
@@ -398,7 +409,7 @@ fn check_skips_a_new_field<T: Debug + Encode<()> + Decode<'static, ()>>(cases: C
 fn every_variant_can_gain_a_field() {
     check_skips_a_new_field(conditions());
     check_skips_a_new_field(actions());
-    check_skips_a_new_field(guards());
+    check_skips_a_new_field(guards(VERSION_MAX));
     check_skips_a_new_field(edits());
     check_skips_a_new_field(log_records(VERSION_MAX));
     check_skips_a_new_field(rows(VERSION_MAX));

@@ -140,6 +140,7 @@ pub fn entry_of(held: &CurrentGrant) -> Entry {
         since: grant.since,
         hidden: false,
         lingering: false,
+        counters: None,
     }
 }
 

@@ -142,7 +142,8 @@ impl Writes {
             Some("unknown") => {
                 let fenced = write.epoch.as_ref().map(|epoch| &epoch.lease);
                 let is_safe = write.actions.iter().all(|action| may_be_retried(action, fenced));
-                let is_right = problem["retryable"] == (is_safe && write.guards.is_none());
+                let is_right = problem["retryable"]
+                    == (is_safe && write.guards.is_none() && write.options.edits.is_none());
                 ensure!(is_right, "the advice about a retry is wrong (protocol C6)");
                 Ok(())
             }
@@ -159,6 +160,11 @@ impl Writes {
         revision: u64,
     ) -> anyhow::Result<()> {
         arrival.check_fresh(revision)?;
+        if let (Some(guards), []) = (&write.guards, &write.actions[..]) {
+            let checked = model.guards_hold(guards, revision);
+            ensure!(checked.is_ok() == (response.status == 200), "the guards give {checked:?}");
+            return Ok(());
+        }
         let outcomes = claimed_outcomes(write, response)?;
 
         // The creation of an existing lease is a keep-alive, which can be too late. If the lease is
@@ -381,8 +387,9 @@ fn options_of(request: &Request) -> ActionOptions {
     let has_terms = linger_ms.is_some() || heir.is_some();
     ActionOptions {
         keeps_metadata: request.parameter("keep_meta") == Some("true"),
+        edits: request.parameter("edit").and_then(|stem| stem.parse().ok()),
         waits: request.content.header("quorate-wait").is_some(),
-        is_late: request.content.header("quorate-cause").is_some(),
+        is_late: request.content.header("quorate-cause").is_some() && request.route() != ["leases"],
         hides_member: request.parameter("hidden") == Some("true"),
         terms: has_terms.then(|| LeaseTerms { linger_ms: linger_ms.unwrap_or(0), heir }),
         ..ActionOptions::default()

@@ -30,7 +30,9 @@ const LEFT_OUT: [&str; 4] = [
     "/v1/credentials",
 ];
 const ONLY_IN_AP: [&str; 6] = ["w", "r", "reserve", "include", "seen", "allow_unsure"];
-const ONLY_IN_CP: [&str; 8] = [
+const ONLY_IN_CP: [&str; 10] = [
+    "edit",
+    "quorate-cause",
     "forward",
     "guards",
     "keep_meta",
@@ -40,6 +42,8 @@ const ONLY_IN_CP: [&str; 8] = [
     "quorate-epoch",
     "quorate-wait",
 ];
+const PATHS_ONLY_IN_CP: [&str; 3] = ["/history", "/yield", "/{semaphore}"];
+const STEM: &str = "kv";
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
 
@@ -64,7 +68,8 @@ impl Feature {
         let mut features = Vec::new();
         for (path, methods) in DESCRIPTION["paths"].as_object().unwrap() {
             let has_mode = path.contains("{mode}") || path.contains("/ap/") == (mode == Mode::Ap);
-            let has_mode = has_mode && (mode == Mode::Cp || !path.ends_with("/history"));
+            let needs_cp = PATHS_ONLY_IN_CP.iter().any(|end| path.ends_with(end));
+            let has_mode = has_mode && (mode == Mode::Cp || !needs_cp);
             if !has_mode || LEFT_OUT.iter().any(|prefix| path.starts_with(prefix)) {
                 continue;
             }
@@ -160,13 +165,19 @@ impl RequestSource {
                 values.extend(self.value(feature, name).map(|value| (name, (place, value))));
             }
         }
+        if values.contains_key("edit") {
+            values.retain(|name, _| !matches!(*name, "ttl_ms" | "keep_meta" | "quorate-wait"));
+            self.turn_into_edits(&mut values);
+        }
         if values.contains_key("quorate-wait") {
+            values.remove("quorate-cause");
             values.remove("ttl_ms");
             values.remove("guards");
             values.extend(self.value(feature, "lease").map(|lease| ("lease", ("body", lease))));
         }
         if feature.method == "put" && values.contains_key("ttl_ms") {
             values.remove("lease");
+            values.remove("quorate-cause");
             values.remove("quorate-epoch");
         }
         if values.get("meta").is_some_and(|(_, meta)| meta.to_string().len() > META_LEN_MAX) {
@@ -181,6 +192,20 @@ impl RequestSource {
         request
     }
 
+    /// Gives all owners the form that sets, locks or unlocks a value.
+    fn turn_into_edits(&mut self, values: &mut BTreeMap<&str, (&str, Value)>) {
+        let lease = values.get("lease").and_then(|(_, lease)| lease.as_str());
+        let writer = lease.filter(|_| self.random.random()).unwrap_or(STEM);
+        let owner = json!(format!("{writer}:{:032x}", self.count));
+
+        if let Some((_, Value::Array(commands))) = values.get_mut("commands") {
+            commands.iter_mut().for_each(|command| command["register"]["owner"] = owner.clone());
+        }
+        if let Some((_, value)) = values.get_mut("owner") {
+            *value = owner;
+        }
+    }
+
     /// Returns a value for an input, or `None` if no response has provided one yet.
     fn value(&mut self, Feature { mode, method, path, .. }: Feature, name: &str) -> Option<Value> {
         let random = &mut self.random;
@@ -192,6 +217,10 @@ impl RequestSource {
             // Even a server that lags far behind knows this key.
             "name" | "member" if random.random() => json!(PREFIX),
             "name" | "member" => json!(format!("{key}{}", random.random_range(0..2))),
+            "semaphore" => json!(format!("{key}permits")),
+            "limit" if method == "put" => json!(1 + self.count / REQUESTS_PER_KEY % 2),
+            "edit" => json!(STEM),
+            "quorate-cause" => json!("expiry"),
             "names" => json!([PREFIX, format!("{key}0"), format!("{key}1")]),
             "group" | "group_prefix" => json!(PREFIX),
             "owner" | "message" => json!(pick(random, &["alice", "bob"])),
@@ -212,11 +241,15 @@ impl RequestSource {
             }
             "guards" => {
                 let name = format!("{key}{}", random.random_range(0..3));
-                match random.random_range(0..4) {
+                match random.random_range(0..if path.ends_with("/batch") { 5 } else { 4 }) {
                     0 => json!([]),
                     1 => json!([{ "name": name, "absent": true }]),
                     2 => json!([{ "name": name, "token": learned("token")? }]),
-                    _ => json!([{ "name": name, "revision": learned("revision")? }]),
+                    3 => json!([{ "name": name, "revision": learned("revision")? }]),
+                    _ => {
+                        let count = random.random_range(0..4);
+                        json!([{ "prefix": key, "count": count, "revision": learned("revision")? }])
+                    }
                 }
             }
             "id" | "after" if path.contains("/conflicts") => json!(learned("token")?),
@@ -251,7 +284,7 @@ impl RequestSource {
             "takeover" | "initial" | "dry_run" | "allow_unsure" | "quorate-heartbeats" => {
                 json!(true)
             }
-            "quorate-whole" | "quorate-rows" => json!(true),
+            "quorate-whole" | "quorate-rows" | "list" | "force" => json!(true),
             _ => panic!("{path} has the new input {name}: give it a value here"),
         })
     }

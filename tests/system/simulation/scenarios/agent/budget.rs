@@ -22,22 +22,23 @@ fn small_agent() -> AgentPlan {
 fn g5_requests_to_servers_and_pages_are_limited_and_one_access_token_gets_half() {
     // Each kind has its own queue, so the requests of one kind stay open during the next.
     let kinds = [
-        ("list?keys&index=1&", "/names?", 2),
-        ("plain?", "/names/plain", 10),
-        ("blocking?index=1&", "&name=blocking", 10),
+        ("kv/list", "keys&index=1&", "/names?", 2),
+        ("session/info/adf4238a-882b-9ddc-4a9d-5b6758e4159", "", "/leases/consul-", 10),
+        ("kv/blocking", "index=1&", "&name=blocking", 10),
     ];
     simulated(async |simulation, test| {
         let nodes = servers(&simulation, &test, 1).await;
         let agent = small_agent().ready(&nodes).await;
         let mut open = Vec::new();
 
-        for (path, pattern, limit) in kinds {
+        for (kind, (path, query, pattern, limit)) in kinds.into_iter().enumerate() {
             agent.link.delay(pattern, FOREVER);
             for (token, expected) in [("a", limit / 2), ("b", limit), ("c", limit)] {
-                let call = format!("GET /v1/kv/{path}token={token}");
-                open.extend((0..8).map(|_| agent.send(&call, "")));
+                // Equal reads would share one request.
+                let call = |at| format!("GET /v1/{path}{at}?{query}token={token}{kind}");
+                open.extend((0..8).map(|at| agent.send(&call(at), "")));
                 sleep(millis(200)).await;
-                assert_eq!(agent.link.count(pattern), expected, "{call}");
+                assert_eq!(agent.link.count(pattern), expected, "{}", call(0));
             }
         }
     });

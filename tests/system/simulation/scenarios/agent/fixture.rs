@@ -71,11 +71,12 @@ pub async fn join(nodes: &Nodes, mode: Mode, group: &str, member: &str) {
     at_server(nodes, "PUT", &format!("{mode}/groups/{group}/members/{member}"), json!({})).await;
 }
 
-/// Registers names that begin with `big/`, and fill a little more than one page.
+/// Registers keys that begin with `big/`, and fill a little more than one page.
 pub async fn register_two_pages(nodes: &Nodes) {
     for batch in 0..2 {
+        let owner = format!("consul:{:032}", 0);
         let register =
-            |at| json!({ "register": { "name": format!("big/{batch}/{at:030}"), "owner": "a" } });
+            |at| json!({ "register": { "name": format!("big/{batch}/{at:030}"), "owner": owner } });
         let commands = Vec::from_iter((0..501).map(register));
         at_server(nodes, "POST", "cp/batch", json!({ "commands": commands })).await;
     }

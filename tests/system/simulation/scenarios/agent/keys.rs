@@ -75,13 +75,68 @@ fn g2_a_delayed_command_does_not_touch_a_key_that_has_changed_since_its_read() {
         assert_eq!(deleting.response().await.body, "false");
 
         // The key becomes a read-only name while its prefix is deleted.
-        slow.link.delay("/batch", seconds(1));
+        slow.link.delay("/delete-prefix", seconds(1));
         let deleting = slow.send("DELETE /v1/kv/a?recurse", "");
-        wait_request(&slow, "/batch").await;
+        wait_request(&slow, "/delete-prefix").await;
         at_server(&nodes, "PUT", "cp/names/a?takeover=true", json!({ "owner": "worker" })).await;
-        assert_eq!(deleting.response().await.status, 409);
+        assert_eq!(deleting.response().await.body, "true");
         assert_eq!(fast.get("/v1/kv/a?raw").await.body, "worker");
     });
+}
+
+#[test]
+fn g2_a_write_is_one_request_and_a_transaction_at_most_two() {
+    simulated(async |simulation, test| {
+        let nodes = servers(&simulation, &test, 1).await;
+        let agent = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+        let session = create_session(&agent, json!({ "TTL": "1m" })).await;
+        let txn = |verb| json!([{ "KV": { "Verb": verb, "Key": "b" } }]).to_string();
+
+        for (path, body, requests) in [
+            ("kv/a?cas=0".to_owned(), "1".to_owned(), 1),
+            ("kv/a".to_owned(), "2".to_owned(), 1),
+            (format!("kv/a?acquire={session}"), "3".to_owned(), 1),
+            (format!("kv/a?release={session}"), "4".to_owned(), 1),
+            ("txn".to_owned(), txn("set"), 1),
+            ("txn".to_owned(), txn("get"), 1),
+            ("txn".to_owned(), txn("delete"), 2),
+            ("txn".to_owned(), txn("cas"), 2),
+            ("txn".to_owned(), txn("delete-tree"), 2),
+        ] {
+            agent.link.forget_requests();
+            assert_ne!(agent.put(&format!("/v1/{path}"), &body).await, "false");
+            assert_eq!(agent.link.count("/v1/cp/"), requests, "{path} {body}");
+        }
+    });
+}
+
+#[test]
+fn g3_blocking_reads_share_their_confirmation_and_a_change_wakes_only_its_own() {
+    // The second agent's watch reports none of the keys.
+    for prefixes in [vec![], vec!["other".to_owned()]] {
+        simulated(async |simulation, test| {
+            let nodes = servers(&simulation, &test, 1).await;
+            let mut plan = AgentPlan::new(Mode::Cp);
+            plan.config.prefixes = prefixes.clone();
+            let agent = plan.ready(&nodes).await;
+            let mut blocked = Vec::new();
+            for at in 0..100 {
+                let shape = if at % 2 == 0 { "" } else { "?recurse" };
+                blocked.push(agent.block(&format!("/v1/kv/{at:03}{shape}")).await);
+            }
+            sleep(seconds(3)).await;
+
+            agent.link.forget_requests();
+            sleep(seconds(10)).await;
+            assert!(agent.link.count("/v1/cp/") <= 11, "{:?}", agent.link);
+
+            agent.link.forget_requests();
+            agent.put("/v1/kv/099", "").await;
+            assert_eq!(blocked.pop().unwrap().response().await.status, 200);
+            assert_eq!(agent.link.count(READS), 1);
+            assert!(!blocked.iter_mut().any(|pending| pending.has_arrived()));
+        });
+    }
 }
 
 #[test]
@@ -180,7 +235,7 @@ fn g3_a_check_does_not_confirm_a_read_that_is_older_than_the_check_before_it() {
         }
 
         nodes.isolate(3);
-        at_server(&nodes, "PUT", "cp/names/a?takeover=true", json!({ "owner": "new" })).await;
+        AgentPlan::new(Mode::Cp).ready(&nodes).await.put("/v1/kv/a", "new").await;
 
         for call in calls {
             // The checks reach a server that has the change, and the reads one that lacks it.

@@ -115,7 +115,8 @@ fn g7_a_service_is_suspended_while_its_name_is_denied_and_an_outage_changes_noth
 
         let register = format!("{REGISTER}?token={}", access_token(APPLICATION));
         let check = json!({ "TCP": service.local_addr().unwrap(), "Interval": "1s" });
-        agent.put(&register, json!({ "Name": "web", "Check": check })).await;
+        let checks = json!([check, { "TTL": "1h", "Status": "passing", "CheckID": "beat" }]);
+        agent.put(&register, json!({ "Name": "web", "Checks": checks })).await;
         agent.put(&register, json!({ "Name": "db" })).await;
         agent.wait_instances("web", &["web"]).await;
 
@@ -131,6 +132,13 @@ fn g7_a_service_is_suspended_while_its_name_is_denied_and_an_outage_changes_noth
         assert!(!is_probed().await);
         agent.wait_instances("web", &[]).await;
         assert_eq!(agent.instances("db").await.unwrap(), ["db"]);
+
+        // A program that could repair this by registering again has to notice it.
+        let token = access_token(APPLICATION);
+        let heartbeat = agent.send(&format!("PUT /v1/agent/check/pass/beat?token={token}"), "");
+        assert_ne!(heartbeat.response().await.status, 200);
+        let listed = agent.get(&format!("/v1/agent/services?token={token}")).await.json();
+        assert!(listed["db"].is_object() && listed["web"].is_null(), "{listed}");
 
         nodes.kill(1);
         wait_for_verdict().await;
