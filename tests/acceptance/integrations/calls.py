@@ -141,7 +141,7 @@ class Player:
                 return {}
             case "DIG":
                 status, records = dig(self._box, self.system.dns_port, *rest.split())
-                return {"status": status, **_flatten("records", sorted(records))}
+                return {"status": status, **flatten("records", sorted(records))}
             case _:
                 return self._fields(step, *self._http(step.verb, *rest.split(" ", 1)))
 
@@ -213,7 +213,7 @@ class Player:
         elif path.startswith("catalog/node/") and body:
             body["Services"].pop("consul", None)
         self.last_json = body
-        named = {key: self._sessions.get(value, value) for key, value in _flatten("", body).items()}
+        named = {key: self._sessions.get(value, value) for key, value in flatten("", body).items()}
         return fields | named
 
     def _count_indexes(self, entry):
@@ -288,10 +288,10 @@ def _without_servers(body):
     return sorted(others, key=lambda each: each.get("CheckID", ""))
 
 
-def _flatten(path, value):
+def flatten(path, value):
     """Returns the leaves of a JSON value by their paths, such as `.0.Service.Port`."""
     if not value or not isinstance(value, (dict, list)):
         return {path: json.dumps(value) if isinstance(value, (dict, list, bool)) else value}
     children = value.items() if isinstance(value, dict) else enumerate(value)
-    flattened = (_flatten(f"{path}.{key}", child) for key, child in children)
+    flattened = (flatten(f"{path}.{key}", child) for key, child in children)
     return {key: leaf for leaves in flattened for key, leaf in leaves.items()}

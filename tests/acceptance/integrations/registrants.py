@@ -122,9 +122,9 @@ class Broker:
 
 
 class Vault:
-    """One Vault server with integrated storage. It starts initialized and sealed."""
+    """One Vault server, by default with integrated storage. It starts initialized and sealed."""
 
-    def __init__(self, box, agent):
+    def __init__(self, box, agent, stores_in_agent=False):
         self.address, peer = (f"127.0.0.1:{box.port()}" for _ in range(2))
         self.url = f"http://{self.address}"
         data = box.dir / "vault"
@@ -138,6 +138,9 @@ class Vault:
             "disable_mlock": True,
         }
         documented = doc_block("hcl", "service_registration", {8500: agent.port}, PAGE)
+        if stores_in_agent:
+            del local["storage"]
+            documented = doc_block("hcl", 'storage "consul"', {8500: agent.port}, PAGE)
         flags = ["-config", box.write("vault.hcl", documented)]
         flags += ["-config", box.write("vault.json", json.dumps(local))]
         self.process = box.start("vault", "server", *flags)
@@ -149,6 +152,10 @@ class Vault:
 
     def seal(self):
         self._put("seal", None, {"X-Vault-Token": self._secrets["root_token"]})
+
+    def call(self, method, path, body=None):
+        headers = {"X-Vault-Token": self._secrets["root_token"]}
+        return http(f"{self.url}/v1/{path}", method, body, headers, SLOW)
 
     def _put(self, path, body, headers=None):
         response = http(f"{self.url}/v1/sys/{path}", "PUT", body, headers, SLOW)

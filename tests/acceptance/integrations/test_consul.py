@@ -67,6 +67,16 @@ class Clients(ProgramTest):
         self.consul("kv", "import", "-", input=exported)
         self.assertEqual(self.consul("kv", "export", "app/").stdout, exported)
 
+    def test_keys_move_over_from_consul_as_documented_and_a_lock_is_not_exported(self):
+        old = Consul(self.box)
+        http(f"{old.url}/v1/kv/app/a?flags=7", "PUT", b"\xff")
+        http(f"{self.cluster.url(1)}/v1/cp/names/nightly", "PUT", {"owner": "host-1"})
+        addresses = {"10.0.0.9:8500": old.address, "127.0.0.1:8500": self.agent.address}
+        script = doc_block("sh", "kv export", addresses, "docs/guides/coming-from-consul.md")
+        self.box.run("sh", "-ec", script.replace("consul kv", f"{program('consul')} kv"))
+        exported = json.loads(self.consul("kv", "export").stdout)
+        self.assertEqual(exported, [{"key": "app/a", "flags": 7, "value": "/w=="}])
+
     def test_consul_watch_follows_keys_also_after_the_leader_is_killed(self):
         key = self.watch("-type=key", "-key=app/a")
         prefix = self.watch("-type=keyprefix", "-prefix=app/")
@@ -244,7 +254,7 @@ FIELDS = [
     ("Facts about the agent", "agent/self", r"^\.(?!(Config\.(Datacenter|NodeName)|Member\.Addr)$)"),
     ("Facts about the agent", "status/leader", r"^$"),
     ("Facts about the agent", "status/peers", r"^\.\d$"),
-    ("CreateIndex and LockIndex", "kv/|txn", r"\.(CreateIndex|LockIndex)$"),
+    ("LockIndex", "kv/", r"\.LockIndex$"),
     ("Type of a raw value", r"kv/[^&]*\?raw", r"^Content-Type$"),
     ("Fields of a session", "session/", r"\.(Name|TTL|\w+Checks(\.0)?|\w+Index)$"),
     ("Fields of the catalog", "catalog/|health/", r"\.(CreateIndex|ModifyIndex)$"),
@@ -255,6 +265,7 @@ FIELDS = [
     ("Output of a check", "health/", r"\.Output$"),
     ("Output of a check", "agent/checks", r"^\.service:site\.Output$"),
 ]
+FIELDS_IN_AP = [("Counters of a key", "kv/", r"\.CreateIndex$")]
 
 
 class ComparedWithConsul(ProgramTest):
@@ -268,7 +279,7 @@ class ComparedWithConsul(ProgramTest):
         in_cp, in_ap = ({step.difference for step in calls.script(mode)} for mode in ["cp", "ap"])
         allowed = in_cp | {name for name, *_ in FIELDS}
         self.assertEqual(rows("## Differences in responses"), allowed - {None})
-        self.assertEqual(rows("### In `ap`"), in_ap - in_cp)
+        self.assertEqual(rows("### In `ap`"), (in_ap - in_cp) | {name for name, *_ in FIELDS_IN_AP})
 
     def test_a_missing_field_or_another_type_is_detected(self):
         node = {"TaggedAddresses": {"wan": "a"}, "Meta": {"free": ""}, "Tags": None, "Port": 1}
@@ -291,12 +302,13 @@ class ComparedWithConsul(ProgramTest):
         agent = Agent(self.box, mode, cluster.urls[:1], flags)
         ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")
         theirs = calls.ConsulPlayer(self.box, Consul(self.box, ["-node", calls.NODE]))
-        wrong, unused = [], set(FIELDS)
+        rules = FIELDS + FIELDS_IN_AP if mode == "ap" else FIELDS
+        wrong, unused = [], set(rules)
         for step in calls.script(mode):
             expected, got = theirs.play(step), ours.play(step)
             fields = {*expected, *got}
             different = {key for key in fields if expected.get(key, ...) != got.get(key, ...)}
-            for rule in FIELDS:
+            for rule in rules:
                 if re.match(rule[1], theirs.last_path):
                     allowed = {key for key in different if re.search(rule[2], key)}
                     different -= allowed

@@ -21,7 +21,8 @@ class Checks:
     def setUp(self):
         self.health = health.HealthServicer()
         self.health.set("billing", SERVING)
-        self.server = grpc.server(ThreadPoolExecutor(4))
+        # The server announces its compression in each response.
+        self.server = grpc.server(ThreadPoolExecutor(4), compression=grpc.Compression.Gzip)
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self.server)
         self.plain = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.tls = f"127.0.0.1:{self.server.add_secure_port('127.0.0.1:0', self.credentials())}"
@@ -35,7 +36,7 @@ class Checks:
         """Returns a self-signed certificate for 127.0.0.1, which nobody trusts by default."""
         key, self.certificate = self.box.dir / "key.pem", self.box.dir / "certificate.pem"
         flags = ["-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=billing"]
-        flags += ["-addext", "subjectAltName=IP:127.0.0.1"]
+        flags += ["-addext", "subjectAltName=IP:127.0.0.1,DNS:billing.example"]
         flags += ["-addext", "basicConstraints=critical,CA:FALSE"]
         self.box.run("openssl", "req", *flags, "-keyout", key, "-out", self.certificate)
         return grpc.ssl_server_credentials([(key.read_bytes(), self.certificate.read_bytes())])
@@ -94,6 +95,9 @@ class Checks:
         with mock.patch.dict(os.environ, SSL_CERT_FILE=str(self.certificate)):
             self.agent.start()
         self.until_status("verified", "passing")
+        for name, status in [("billing.example", "passing"), ("other.example", "critical")]:
+            self.register(name, self.tls, GRPCUseTLS=True, TLSServerName=name)
+            self.until_status(name, status)
 
 
 class InCp(Checks, ProgramTest):

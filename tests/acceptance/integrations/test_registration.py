@@ -163,6 +163,17 @@ class Registration:
         vault.seal()
         self.until_resolves("vault")
 
+    def test_vault_stores_its_secrets_in_keys_up_to_their_length(self):
+        vault = Vault(self.box, self.agents[0], stores_in_agent=True)
+        vault.unseal()
+        self.until_resolves("active.vault", vault.address)
+        self.assertEqual(vault.call("POST", "sys/mounts/kv", {"type": "kv"}).status, 204)
+        self.assertEqual(vault.call("PUT", "kv/a/b", {"password": "1"}).status, 204)
+        self.assertEqual(vault.call("PUT", f"kv/{'a' * 500}", {"password": "1"}).status, 500)
+        vault.seal()
+        vault.unseal()
+        until("the secret", lambda: vault.call("GET", "kv/a/b").status == 200, SLOW)
+
     def test_the_name_of_the_primary_follows_a_patroni_failover(self):
         consul = yaml.safe_load(doc_block("yaml", "register_service"))["consul"]
         password = secrets.token_hex(16)
