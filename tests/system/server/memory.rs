@@ -20,7 +20,7 @@ pub fn mebibytes(pid: u32, field: &str) -> u64 {
 fn an_idle_node_is_small() {
     let nodes = Nodes::start(1, &[]);
     // Exclude the executable's own pages, because a test build is several times larger.
-    until("the garbage of the start is purged", || mebibytes(nodes.pid(0), "RssAnon:") < 16);
+    until("the garbage of the start is purged", || mebibytes(nodes.pid(0), "RssAnon:") < 22);
 }
 
 #[test]

@@ -211,7 +211,7 @@ fn a_stale_read_says_how_old_it_is() {
     join(nodes.http_port(0), "cp", "web", &["a:1"], &[]);
     agent.wait_members("web", &["a:1"]);
     let age =
-        |path| agent.get(path).header("X-Consul-LastContact").unwrap().parse::<u64>().unwrap();
+        |path| agent.get(path).header("X-Consul-Lastcontact").unwrap().parse::<u64>().unwrap();
     assert_eq!(age("/v1/catalog/services"), 0);
     // LuaJIT would send a longer index back rounded.
     assert!(index(&agent.get("/v1/catalog/services")) < 10_u64.pow(14));
@@ -233,7 +233,7 @@ fn the_age_of_the_catalog_includes_the_silence_before_it_was_noticed() {
 
     let silence = paused_at.elapsed().as_millis() as u64;
     let response = agent.get("/v1/catalog/services");
-    let age = response.header("X-Consul-LastContact").unwrap().parse::<u64>().unwrap();
+    let age = response.header("X-Consul-Lastcontact").unwrap().parse::<u64>().unwrap();
     assert!(age + 1_500 > silence, "{age} ms after {silence} ms");
 }
 

@@ -96,8 +96,9 @@ fn all_requests(port: u16) -> Vec<RouteRequest> {
     for (template, operations) in description["paths"].as_object().unwrap() {
         let mut paths = Vec::from(["cp", "ap"].map(|mode| fill_in(template, mode)));
         paths.dedup();
-        let needs_cp =
-            ["/history", "/yield", "/{semaphore}"].iter().any(|it| template.ends_with(it));
+        let needs_cp = ["/history", "/description", "/yield", "/{semaphore}"]
+            .iter()
+            .any(|it| template.ends_with(it));
         paths.retain(|path| !(path.starts_with("/v1/ap/") && needs_cp));
         for (method, operation) in operations.as_object().unwrap() {
             let bodies = match operation.get("requestBody") {

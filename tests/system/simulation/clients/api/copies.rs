@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_api::{Entry, Filter, Mode, Page, Query, QueryResult, Revision};
+use quorate_api::{Entry, Filter, Holder, Mode, Page, Query, QueryResult, Revision};
 use quorate_client::{Call, Client};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -76,7 +76,9 @@ async fn follow(cluster: Arc<Cluster>, client: Client, copy: Arc<Mutex<Vec<Entry
         while let Ok(update) = timeout_at(pause, watch.next()).await {
             update.expect("no server rejects the watch");
         }
-        *lock(&copy) = watch.entries().cloned().collect();
+        // No query lists the queues of the semaphores.
+        let is_listed = |it: &&Entry| !matches!(&it.holder, Holder::Member(group, _) if group.as_str() != PREFIX);
+        *lock(&copy) = watch.entries().filter(is_listed).cloned().collect();
         if watch.is_synced()
             && let Some(Revision::Cp(revision)) = watch.position().map(|it| &it.revision)
             && let Some(table) = cluster.table_at(*revision)

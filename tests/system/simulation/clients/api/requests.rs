@@ -42,7 +42,7 @@ const ONLY_IN_CP: [&str; 10] = [
     "quorate-epoch",
     "quorate-wait",
 ];
-const PATHS_ONLY_IN_CP: [&str; 3] = ["/history", "/yield", "/{semaphore}"];
+const PATHS_ONLY_IN_CP: [&str; 4] = ["/history", "/description", "/yield", "/{semaphore}"];
 const STEM: &str = "kv";
 /// Most keys change this often, so that later writes do not mask a write that was missed.
 const REQUESTS_PER_KEY: usize = 30;
