@@ -29,9 +29,11 @@ const FAULTS_DURATION: Duration = Duration::from_secs(40);
 const PAIR: [&str; 2] = ["pair/a", "pair/b"];
 const NAMES: [&str; 5] = ["lock", "slots", "pool/shards/0", PAIR[0], PAIR[1]];
 
+type NamedCheck = (&'static str, Weak<HeldCheck>);
+
 /// The holders of all workers, each with its name. A reference expires when its work has ended.
 #[derive(Clone, Default)]
-struct Holders(Arc<Mutex<Vec<(&'static str, Weak<HeldCheck>)>>>);
+struct Holders(Arc<Mutex<Vec<NamedCheck>>>);
 
 impl Holders {
     fn add(&self, name: &'static str, check: &Arc<HeldCheck>) {
