@@ -77,7 +77,10 @@ async fn follow(cluster: Arc<Cluster>, client: Client, copy: Arc<Mutex<Vec<Entry
             update.expect("no server rejects the watch");
         }
         // No query lists the queues of the semaphores.
-        let is_listed = |it: &&Entry| !matches!(&it.holder, Holder::Member(group, _) if group.as_str() != PREFIX);
+        let is_listed = |entry: &&Entry| match &entry.holder {
+            Holder::Member(group, _) => group.as_str() == PREFIX,
+            Holder::Owner(..) => true,
+        };
         *lock(&copy) = watch.entries().filter(is_listed).cloned().collect();
         if watch.is_synced()
             && let Some(Revision::Cp(revision)) = watch.position().map(|it| &it.revision)
