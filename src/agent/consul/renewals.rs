@@ -22,7 +22,7 @@ struct LastRenewal {
     has_failed_since: bool,
 }
 
-/// What the agent knows about the renewals of a session within its last TTL.
+/// The state of the renewals of a session within its last TTL.
 pub(super) enum Renewed {
     /// One has succeeded, or the agent does not remember the session.
     InTime,

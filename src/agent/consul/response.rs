@@ -204,7 +204,7 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody)
     response
 }
 
-/// What a read says about the age of its data.
+/// The age of the data of a read, and whether it follows a leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Freshness {
     pub has_leader: bool,

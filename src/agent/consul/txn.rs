@@ -305,7 +305,7 @@ impl Attempt {
                 };
                 return Err(ApiError::bad(format!("failed to {verb} key {name:?}{reason}")));
             }
-            // No grant has this fencing token, so the servers only check the client's permission.
+            // The key is absent, so this only makes the servers check the client's permission.
             Step::Respond(true) if matches!(write, KeyWrite::Delete { .. }) => {
                 self.edits
                     .push(Action::Unregister { name: name.clone(), token: Some(Token::Cp(1)) });

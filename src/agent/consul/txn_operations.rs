@@ -25,7 +25,7 @@ pub(super) enum Operation {
     CheckNotExists(Name),
     GetTree(String),
     DeleteTree(String),
-    /// An operation with a session id that is no UUID, which fails for this reason.
+    /// An operation with a session id that is not a UUID, which fails for this reason.
     Invalid(ApiError),
 }
 

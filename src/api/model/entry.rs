@@ -50,7 +50,7 @@ pub struct Entry {
     pub counters: Option<Box<Counters>>,
 }
 
-/// What a value has counted since its first edit. Any other new grant of the name discards that.
+/// The counters of a value since its first edit. Any other new grant of the name discards them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// The revision that created the value.
