@@ -128,7 +128,8 @@ pub struct ServeArgs {
     #[arg(long, env = "QUORATE_CONFLICTS", value_enum, default_value_t = ConflictPolicy::Oldest)]
     pub conflicts: ConflictPolicy,
     /// The election timeout. A follower starts an election after two to four times this long
-    /// without hearing from the leader. It should exceed the round-trip time between servers
+    /// without hearing from the leader, and after about one while its heartbeats have been
+    /// punctual. It should exceed the round-trip time between servers
     #[arg(
         long,
         env = "QUORATE_ELECTION_TIMEOUT_MS",

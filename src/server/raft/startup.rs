@@ -201,7 +201,7 @@ async fn start_consensus(
 ) -> Result<RaftHandles, RaftStartError> {
     let RaftConfig { node, timing, bugs, .. } = *config;
     let raft_config = openraft_config(config, transport.identity().cluster.clone())?;
-    let contacts = Arc::new(Contacts::default());
+    let contacts = Arc::new(Contacts::new(node, timing));
     let network = NetworkFactory::new(transport.clone(), contacts.clone(), timing.election_max);
     let slow_followers = network.slow_followers();
     let pool = network.pool();

@@ -24,6 +24,8 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::leadership::Timing;
+use super::suspicion_timeout::SuspicionTimeout;
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::staleness::StalenessTracker;
 use crate::raft::storage::disk_budget::DiskCapacity;
@@ -50,7 +52,13 @@ pub struct ElectedLeader {
 /// - A peer that has never acknowledged this node as its leader has been silent *as a follower*
 ///   forever, so that it does not count towards a majority.
 pub struct Contacts {
+    node: NodeId,
     started_at: Instant,
+    /// The longest time between two frames that leaves the suspicion timeout as it is.
+    punctual_ms: u64,
+    suspicion_timeout: std::sync::Mutex<SuspicionTimeout>,
+    /// The term whose leader has just failed a probe, or 0.
+    suspected_term: AtomicU64,
     /// The time at which each peer last sent a frame. Only a peer's first frame needs the write
     /// lock.
     last_frame_ms: RwLock<BTreeMap<NodeId, AtomicU64>>,
@@ -65,6 +73,9 @@ pub struct Contacts {
 /// The fields of [`Contacts`] that share one lock.
 #[derive(Default)]
 struct ContactState {
+    /// The time at which the known leader became known, and the one before it.
+    leader_since_ms: u64,
+    former_leader: Option<NodeId>,
     /// The time at which each peer last accepted this node as its leader.
     followed_ms: BTreeMap<NodeId, u64>,
     /// The disk stall in each follower's last response to a heartbeat.
@@ -83,17 +94,27 @@ struct ContactState {
 
 impl Default for Contacts {
     fn default() -> Self {
+        Self::new(0, Timing::default())
+    }
+}
+
+impl Contacts {
+    pub fn new(node: NodeId, timing: Timing) -> Self {
+        let started_at = Instant::now();
+        let suspicion_timeout = SuspicionTimeout::new(timing, started_at);
         Self {
-            started_at: Instant::now(),
+            node,
+            started_at,
+            punctual_ms: suspicion_timeout.shortest().as_millis() as u64,
+            suspicion_timeout: suspicion_timeout.into(),
+            suspected_term: Default::default(),
             last_frame_ms: Default::default(),
             leader: Default::default(),
             leader_heard_ms: Default::default(),
             state: Default::default(),
         }
     }
-}
 
-impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
     }
@@ -102,11 +123,38 @@ impl Contacts {
     pub fn heard(&self, peer: NodeId) {
         let now = self.now_ms();
         if let Some(last) = self.last_frame_ms.read().expect("no panic while held").get(&peer) {
-            last.store(now, Ordering::Relaxed);
+            let last_ms = last.swap(now, Ordering::Relaxed);
+            if now > last_ms + self.punctual_ms {
+                self.note_gap(peer, last_ms);
+            }
             return;
         }
 
         self.last_frame_ms.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
+    }
+
+    /// Records that a peer's frame was late, if the peer or this node led at its previous frame.
+    /// Two followers have no reason to talk.
+    #[cold]
+    fn note_gap(&self, peer: NodeId, last_ms: u64) {
+        let present = self.leader().map(|leader| leader.node);
+        let state = self.state();
+        let leader = if last_ms >= state.leader_since_ms { present } else { state.former_leader };
+        if leader == Some(peer) || leader == Some(self.node) {
+            self.suspicion_timeout().note_gap(self.elapsed_since(last_ms), Instant::now());
+        }
+    }
+
+    pub(super) fn suspicion_timeout(&self) -> MutexGuard<'_, SuspicionTimeout> {
+        self.suspicion_timeout.lock().expect("no panic while held")
+    }
+
+    pub(super) fn set_suspected_term(&self, term: Option<u64>) {
+        self.suspected_term.store(term.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    pub(super) fn suspects_leader_of(&self, term: u64) -> bool {
+        self.suspected_term.load(Ordering::Relaxed) == term
     }
 
     /// Records a message from the leader with this vote. Returns false if a later leader is known.
@@ -132,6 +180,11 @@ impl Contacts {
             }
 
             let is_new = *known != Some(leader);
+            if is_new {
+                let mut state = self.state();
+                state.leader_since_ms = self.now_ms();
+                state.former_leader = known.map(|former| former.node);
+            }
             *known = Some(leader);
             is_new
         });

@@ -119,6 +119,7 @@ impl Elector {
     pub fn note_transfer(&self, request: &TransferLeaderRequest<TypeConfig>) {
         let term = request.from_leader().leader_id().term;
         self.machine().note_transfer(term, *request.to_node_id(), Instant::now());
+        self.contacts.suspicion_timeout().note_transfer(Instant::now());
     }
 
     /// Responds to a pre-vote request, without involving openraft or the disk.
@@ -196,10 +197,13 @@ impl Elector {
             let view = self.observer.observe();
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
+            self.contacts.set_suspected_term(self.machine().suspected_term(&view));
 
             for effect in effects {
                 match effect {
-                    ElectionEffect::Probe(leader) => probes.push(self.probe(leader)),
+                    ElectionEffect::Probe(leader) => {
+                        probes.push(self.probe(leader, view.suspicion_timeout));
+                    }
                     ElectionEffect::Campaign => campaign(raft, *node, view.stored_vote).await?,
                     ElectionEffect::SendHeartbeats => {
                         leadership.prepare_heartbeat(view.disk_stall);
@@ -233,12 +237,12 @@ impl Elector {
     }
 
     /// Connects to the leader's port, to find out whether its process still runs. Retries after
-    /// network errors, for at most `election_min` (protocol C13).
-    async fn probe(&self, leader: NodeId) -> ProbeResult {
-        let Self { leadership, transport, timing, .. } = self;
+    /// network errors, for at most `time_limit` (protocol C13).
+    async fn probe(&self, leader: NodeId, time_limit: Duration) -> ProbeResult {
+        let Self { leadership, transport, .. } = self;
         let Some(address) = leadership.address(leader) else { return ProbeResult::Inconclusive };
 
-        let deadline = Instant::now() + timing.election_min;
+        let deadline = Instant::now() + time_limit;
         while let Ok(dial_result) =
             timeout_at(deadline, transport.dial(leader, &address, Purpose::Probe)).await
         {
@@ -287,6 +291,7 @@ impl Observer {
         let leads = leadership.leader() == KnownLeader::ThisNode;
         let voters = leadership.latest_voters();
         let leading = if leads { Some(self.leader_view(&voters)) } else { None };
+        let suspicion_timeout = contacts.suspicion_timeout().at(Instant::now());
 
         // `now` is read last, so that it is not earlier than the time in `vote_progress`.
         ElectionView {
@@ -294,6 +299,7 @@ impl Observer {
             voters,
             last_leader: contacts.leader(),
             leader_silence: contacts.leader_silence(),
+            suspicion_timeout,
             stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
             vote_progress: self.vote_progress(),
             last_log_id: log.last(),

@@ -58,7 +58,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 pub struct Timing {
     /// The time between two heartbeats of a leader.
     pub heartbeat: Duration,
-    /// The base of the random wait before a campaign, and the time limit of a probe of the leader.
+    /// The base of the random wait before a campaign, and the longest suspicion timeout.
     pub election_min: Duration,
     /// The silence after which a node stops relying on a leader, or a leader on a follower.
     pub election_max: Duration,
@@ -239,6 +239,11 @@ impl Leadership {
             return (KnownLeader::Nobody, 0);
         }
         (KnownLeader::Other(node), term)
+    }
+
+    /// Returns whether the leader of `term` has just failed a probe.
+    pub fn suspects_leader_of(&self, term: u64) -> bool {
+        self.contacts.suspects_leader_of(term)
     }
 
     /// Waits until this node knows a leader of a later term than `term`.

@@ -20,8 +20,9 @@
 //! a failover goes like this:
 //!
 //! 1. A follower *probes* the leader's port when the leader closes a connection, or has been
-//!    silent for 600 ms. If the probe fails, the followers campaign in the order of their ids. If
-//!    it succeeds, the leader is only busy, and they wait for 1,200 to 1,600 ms of silence.
+//!    silent for 210 to 600 ms (see `suspicion_timeout.rs`). If the probe fails, the followers
+//!    campaign in the order of their ids. If it succeeds, the leader is only busy, and they wait
+//!    for 1,200 to 1,600 ms of silence.
 //! 2. A campaign begins with a pre-vote (Raft dissertation, section 9.6), which changes no term. A
 //!    node that still has a live leader rejects it, so one mistaken follower disrupts nothing.
 //! 3. With a quorum of pre-votes, openraft increments the term and requests real votes. Each
@@ -65,6 +66,8 @@ pub struct ElectionView {
     pub last_leader: Option<ElectedLeader>,
     /// The time since the last contact with a leader, or since this node started.
     pub leader_silence: Duration,
+    /// The time limit of a probe, from which the tolerated silence of a leader follows.
+    pub suspicion_timeout: Duration,
     /// The vote on this node's disk.
     pub stored_vote: Vote,
     /// The state of this node's vote: unchanged since its start, being saved, or on disk.
@@ -74,6 +77,17 @@ pub struct ElectionView {
     pub disk_stall: Duration,
     /// Present while this node leads.
     pub leading: Option<LeaderView>,
+}
+
+impl ElectionView {
+    fn silence_before_probe(&self) -> Duration {
+        self.suspicion_timeout * 3 / 2
+    }
+
+    /// Returns whether a leader was heard so recently that this node sticks to it.
+    fn hears_leader(&self) -> bool {
+        self.leader_silence < self.suspicion_timeout * 2
+    }
 }
 
 /// The facts that only a leader has.
@@ -114,7 +128,7 @@ pub enum ProbeResult {
     Accepted { incarnation: u64 },
     /// The connection was refused, so no process listens there.
     PortClosed,
-    /// Nothing responded within `election_min`: the leader is paused or partitioned.
+    /// Nothing responded within the suspicion timeout: the leader is paused or partitioned.
     TimedOut,
     /// The leader's address is unknown, or the handshake was rejected.
     Inconclusive,
@@ -298,8 +312,8 @@ impl ElectionMachine {
 
         // The view changes without inputs, so it is polled even if no timer is about to fire.
         let mut wait = self.timing.heartbeat;
-        if view.leader_silence < self.silence_before_probe() {
-            wait = wait.min(self.silence_before_probe() - view.leader_silence);
+        if view.leader_silence < view.silence_before_probe() {
+            wait = wait.min(view.silence_before_probe() - view.leader_silence);
         }
         if let Some(until_campaign) = self.time_until_campaign(view) {
             wait = wait.min(until_campaign);
@@ -360,9 +374,11 @@ impl ElectionMachine {
 
 /// Detecting a failed leader.
 impl ElectionMachine {
-    /// Returns the silence after which a follower probes its leader.
-    fn silence_before_probe(&self) -> Duration {
-        self.timing.election_min * 3 / 2
+    /// Returns the term whose leader has just failed a probe, even if it has a successor by now.
+    pub fn suspected_term(&self, view: &ElectionView) -> Option<u64> {
+        let Suspicion { term, expires } = self.suspicion?;
+        let is_back = view.hears_leader() && view.last_leader.is_some_and(|it| it.term == term);
+        (view.now < expires && !is_back).then_some(term)
     }
 
     /// Returns the leader if it has to be probed now, and records that probe as pending.
@@ -379,10 +395,9 @@ impl ElectionMachine {
             Some(_) | None => None,
         };
 
-        // Silence triggers probes only for `election_min`, because a later probe would delay the
-        // ordinary campaign. If the leader has just passed a probe, the next one waits for a tick.
-        let probe_range =
-            self.silence_before_probe()..self.silence_before_probe() + self.timing.election_min;
+        // Silence triggers probes only for a while, because a later probe would delay the ordinary
+        // campaign. If the leader has just passed a probe, the next one waits for a tick.
+        let probe_range = view.silence_before_probe()..self.timing.election_min * 5 / 2;
         let has_just_probed = matches!(input, ElectionInput::Probed(_));
         let is_silent = probe_range.contains(&view.leader_silence) && !has_just_probed;
         if closed_by.is_none() && !is_silent {
@@ -419,7 +434,7 @@ impl ElectionMachine {
 
         // A leader that did not respond to the probe is not suspected if its messages still arrive.
         let has_timed_out = matches!(result, ProbeResult::TimedOut);
-        if has_timed_out && view.leader_silence >= self.timing.election_max {
+        if has_timed_out && !view.hears_leader() {
             self.suspect(leader, view);
         }
     }
@@ -455,9 +470,7 @@ impl ElectionMachine {
     fn has_live_leader(&self, view: &ElectionView) -> bool {
         match self.phase(view) {
             Phase::Leading { has_quorum } => has_quorum,
-            Phase::Following(leader) => {
-                view.leader_silence < self.timing.election_max && self.dead_leader != Some(leader)
-            }
+            Phase::Following(leader) => view.hears_leader() && self.dead_leader != Some(leader),
             Phase::Starting | Phase::Saving | Phase::Voted { .. } => false,
         }
     }
@@ -486,7 +499,7 @@ impl ElectionMachine {
             Phase::Starting if view.voters == BTreeSet::from([self.node]) => Duration::ZERO,
             Phase::Starting => random_timeout.saturating_sub(view.leader_silence),
             Phase::Following(leader) if self.suspects(leader, view) => Duration::ZERO,
-            // The other followers reject candidates for `election_max` anyway.
+            // The other followers may reject candidates for `election_max` anyway.
             Phase::Following(_) => {
                 (election_max + random_timeout).saturating_sub(view.leader_silence)
             }

@@ -7,6 +7,7 @@
 //! - [`disk_lag`]: how far one voter's disk is behind those of the others
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
 //! - [`contacts`]: what this node has last heard from each peer
+//! - [`suspicion_timeout`]: how long a leader may be silent, given its recent punctuality
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
 //! - [`status`]: reports to watchers when this node has lost contact with the leader
 //! - `tests/system/simulation/openraft_assumptions.rs`, at the root of the repository: the
@@ -20,6 +21,7 @@ pub mod leadership;
 pub mod machine;
 pub mod ranking;
 pub mod status;
+mod suspicion_timeout;
 
 #[cfg(test)]
 mod tests;

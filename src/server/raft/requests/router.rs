@@ -170,9 +170,11 @@ impl Router {
 
         // After a leadership transfer, the old leader still reports the outcome. A request that
         // cannot be sent again waits for that report, or else it would fail as `Unknown`. The wait
-        // of a command is short, because the old leader may instead be dead. The other requests are
-        // idempotent, and go to the new leader immediately.
+        // of a command is short, because the old leader may instead be dead, and a leader that has
+        // failed a probe gets none. The other requests are idempotent, and go to the new leader
+        // immediately.
         let grace_period = match request {
+            ForwardRequest::Command { .. } if self.leadership.suspects_leader_of(term) => return,
             ForwardRequest::Command { .. } => self.timing.election_min / 2,
             ForwardRequest::TransferLead { .. } => self.timing.election_max,
             ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {

@@ -8,6 +8,7 @@
 //!   partitions
 //! - [`cp_decisions`]: rare situations in `cp`, which the rules of the protocol judge
 //! - [`gray_failures`]: faults that heartbeats do not notice
+//! - [`silent_leaders`]: quick failovers, and no needless ones on a jittery network
 //! - [`handovers`]: faults that begin while a leader hands over
 //! - [`successors`]: the voter that a leader chooses, by its disk and its lag
 //! - [`regions`]: the round trips that requests take between distant servers
@@ -60,6 +61,7 @@ mod regions;
 mod replacing;
 mod requests;
 mod scripted_seeds;
+mod silent_leaders;
 mod starts;
 mod successors;
 mod thin_links;

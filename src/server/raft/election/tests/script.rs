@@ -61,6 +61,8 @@ enum ScriptCommand {
         #[arg(key)]
         term: u64,
     },
+    /// Sets the suspicion timeout, which is at its longest until then.
+    Timeout(u64),
     /// Closes a connection from the first incarnation of a node.
     Disconnect(NodeId),
     /// Finishes the probe: accepted, restarted, closed or timeout.
@@ -138,6 +140,7 @@ impl Script {
             voters: (1..=4).collect(),
             last_leader: None,
             leader_silence: Duration::ZERO,
+            suspicion_timeout: Timing::default().election_min,
             stored_vote: Vote::new_committed(1, 1),
             vote_progress: VoteProgress::Unchanged,
             last_log_id: Some(LogId::new_term_index(1, LAST_INDEX)),
@@ -160,6 +163,7 @@ impl Script {
                 self.view.leader_silence = Duration::ZERO;
                 self.view.leading = None;
             }
+            ScriptCommand::Timeout(ms) => self.view.suspicion_timeout = Duration::from_millis(ms),
             ScriptCommand::Disconnect(node) => {
                 self.step(ElectionInput::Disconnected(PeerProcess { node, incarnation: 1 }))
             }

@@ -62,6 +62,11 @@ impl Context<'_> {
         (self.node.timeout_ms as f64 * count) as u64
     }
 
+    /// Returns the shortest suspicion timeout (protocol C13).
+    pub fn suspicion_ms_min(&self) -> u64 {
+        self.timeouts(0.35).max(140).min(self.node.timeout_ms)
+    }
+
     pub fn heartbeat_ms(&self) -> u64 {
         self.node.timeout_ms / 4
     }

@@ -32,6 +32,8 @@ pub struct Forwarding {
     twins_ms: Option<u64>,
     /// The times at which this server may have learned of a new leader.
     new_leaders_ms: Vec<u64>,
+    /// The last of those times at which the old leader may have failed a probe.
+    suspected_ms: Option<u64>,
     leader_term: u64,
     /// The last time at which a command may have become `unknown` for another reason.
     lost_ms: u64,
@@ -97,6 +99,11 @@ impl Forwarding {
             self.leader_term = term;
             self.new_leaders_ms.retain(|ms| context.age(*ms) < REQUEST_MS_MAX);
             self.new_leaders_ms.push(context.now_ms());
+
+            let silence_min = at_least(2 * context.suspicion_ms_min());
+            if context.node.leader.certain.is_none_or(|it| context.age(it.ms) >= silence_min) {
+                self.suspected_ms = Some(context.now_ms());
+            }
         }
     }
 
@@ -153,6 +160,7 @@ impl Forwarding {
             |ms: &u64| (at_least(grace_ms)..=at_most(grace_ms)).contains(&context.age(*ms));
         ensure!(
             self.new_leaders_ms.iter().any(ends_grace)
+                || self.suspected_ms.is_some_and(|ms| context.age(ms) <= at_most(BATCH_MS_MAX))
                 || !context.is_settled_for(at_most(grace_ms)),
             "abandons a command at {} ms, although it has lost a connection at {} ms, and has \
              learned of a new leader at {:?} ms: {response} (protocol C3)",
