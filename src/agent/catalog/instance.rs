@@ -25,7 +25,7 @@ use super::host::Host;
 use crate::health::HealthStatus;
 
 /// The standing of a member in `cp`. Its instances are critical unless it is `Shown`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Standing {
     Shown,

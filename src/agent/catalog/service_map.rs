@@ -181,7 +181,7 @@ impl ServiceMap {
         self.services.get(group)
     }
 
-    /// Returns the shown members with this host, node name or node address, given in lower case.
+    /// Returns the members with this host, node name or node address, given in lower case.
     pub fn members_at<'a>(
         &'a self,
         machine: &str,
@@ -189,7 +189,6 @@ impl ServiceMap {
         let keys = self.machines.get(machine).into_iter().flatten();
         keys.filter_map(|(group, member)| self.listed(&self.services[group].members[member]))
             .map(Arc::as_ref)
-            .filter(|member| member.standing == Standing::Shown)
     }
 }
 

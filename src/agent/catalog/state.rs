@@ -253,18 +253,17 @@ impl CatalogState {
         &'a self,
         machine: &str,
     ) -> impl Iterator<Item = &'a CatalogMember> + use<'a> {
-        self.services.members_at(machine)
+        self.services.members_at(machine).filter(|member| member.standing == Standing::Shown)
     }
 
-    /// Returns the members of a machine's agent whose lease has ended, as far as they are loaded.
-    pub fn lingering_on(&self, node: &str, address: &Host) -> BTreeSet<(Group, Member)> {
-        let lingering = self.services.all_members().into_iter().filter(|member| {
-            member.standing == Standing::Lingering
-                && member.node.is_some()
-                && member.node_name() == node
-                && member.node_address() == address
-        });
-        lingering.map(|member| (member.service.clone(), member.member.clone())).collect()
+    /// Returns the members that a machine's agent has published, as far as they are loaded.
+    pub fn published_by(&self, node: &str, address: &Host) -> BTreeMap<(Group, Member), Standing> {
+        let at_machine = self.services.members_at(&node.to_ascii_lowercase());
+        at_machine
+            .filter(|it| it.node.is_some() && it.node_name() == node)
+            .filter(|it| it.node_address() == address)
+            .map(|it| ((it.service.clone(), it.member.clone()), it.standing))
+            .collect()
     }
 
     /// Returns the owner of a name, if it is an address.

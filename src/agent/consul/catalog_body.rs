@@ -64,6 +64,11 @@ impl<'a> NodeNames<'a> {
         Self { shared, live, own_address }
     }
 
+    /// Returns whether a member's agent is known to be alive.
+    fn is_alive(&self, member: &CatalogMember) -> bool {
+        self.live.get(&*member.node_name()) == Some(member.node_address())
+    }
+
     fn of<'m>(&self, member: &'m CatalogMember) -> Cow<'m, str> {
         let name = member.node_name();
         let address = member.node_address();
@@ -147,6 +152,11 @@ impl Renderer<'_> {
             member.instances_with(&self.query.tags).map(|mut instance| {
                 if let Some(details) = &mut instance.details {
                     details.node = self.names.of(member).into_owned();
+                }
+
+                // A live agent has lost the lease of one access token, so only its services fail.
+                if instance.standing == Standing::Lingering && self.names.is_alive(member) {
+                    instance.standing = Standing::Hidden;
                 }
                 instance
             })

@@ -1,7 +1,8 @@
 //! `PUT txn`: applies several operations on keys, either all or none (protocol G2).
 //!
-//! The writes become one batch of edits. That is all, if none of them depends on what a key holds.
-//! Any other transaction uses optimistic concurrency control:
+//! The writes become one batch of edits. If they are all that the transaction has, and none is a
+//! deletion, the servers check their conditions. Any other transaction, and one that the servers
+//! have rejected, uses optimistic concurrency control:
 //!
 //! 1. Read the keys and trees that the operations name, and derive a guard from each.
 //! 2. Apply the operations to a copy of those keys. If one fails, that is the response.
@@ -96,35 +97,7 @@ pub(super) async fn run(
         return Err(ApiError::new(501, reason));
     }
     let operations = parse_operations(&request.body)?;
-
-    // The first attempt takes for granted what is usually true, and leaves it to the servers.
-    let deadline = Instant::now() + RACE_TIMEOUT;
-    let mut is_first = true;
-    let attempt = loop {
-        let mut attempt = Attempt::default();
-        if is_first && !operations.is_empty() && operations.iter().all(needs_no_read) {
-            for operation in &operations {
-                let Operation::Write(name, write) = operation else { unreachable!("it writes") };
-                attempt.push_edit(name, write)?;
-            }
-        } else {
-            request.take_turn(&api).await?;
-            let registry = api.registry(&request.token);
-            attempt.snapshot = Snapshot::read(&api, &registry, &operations).await?;
-            attempt.apply_all(&registry, &operations, !is_first).await?;
-        }
-
-        // No server sees a transaction that fails, so its errors lack those of ended sessions.
-        let lacks_errors = is_first && !attempt.errors.is_empty() && operations.iter().any(locks);
-        if !lacks_errors && attempt.commit(&api, &api.registry(&request.token), &operations).await?
-        {
-            break attempt;
-        }
-        if !is_first {
-            pause_after_race(deadline).await?;
-        }
-        is_first = false;
-    };
+    let attempt = transact(&api, &mut request, &operations).await?;
 
     let (status, body) = if attempt.errors.is_empty() {
         let results = attempt.reports.iter().map(|report| ResultBody { pair: report.pair() });
@@ -151,18 +124,57 @@ pub(super) async fn run(
     Ok(response)
 }
 
-fn locks(operation: &Operation) -> bool {
-    matches!(operation, Operation::Write(_, KeyWrite::Acquire { .. }))
+/// Returns the attempt that has been applied, or whose errors are certain.
+async fn transact(
+    api: &ConsulApi,
+    request: &mut ConsulRequest,
+    operations: &[Operation],
+) -> Result<Attempt, ApiError> {
+    let deadline = Instant::now() + RACE_TIMEOUT;
+    let mut is_authorised = !operations.iter().any(Operation::writes);
+
+    // Sessions are usually alive, so they are looked up only after a failure.
+    let mut checks_sessions = false;
+    if let Some(mut attempt) = Attempt::without_reads(operations)? {
+        if attempt.commit(api, &api.registry(&request.token), operations).await? {
+            return Ok(attempt);
+        }
+        is_authorised = true;
+        checks_sessions = true;
+    }
+
+    loop {
+        request.take_turn(api).await?;
+        let registry = api.registry(&request.token);
+        let snapshot = Snapshot::read(api, &registry, operations).await?;
+        let mut attempt = Attempt { snapshot, ..Attempt::default() };
+        attempt.apply_all(&registry, operations, checks_sessions).await?;
+
+        let has_errors = !attempt.errors.is_empty();
+        let is_done = if !has_errors && !attempt.edits.is_empty() {
+            attempt.commit(api, &registry, operations).await?
+        } else if has_errors && !checks_sessions && operations.iter().any(locks) {
+            // The response also has to list the errors of sessions that have ended.
+            false
+        } else {
+            if !is_authorised {
+                check_permissions(&registry, operations).await?;
+            }
+            attempt.snapshot.is_whole(&registry).await?
+        };
+        if is_done {
+            return Ok(attempt);
+        }
+
+        if checks_sessions {
+            pause_after_race(deadline).await?;
+        }
+        checks_sessions = true;
+    }
 }
 
-/// Returns whether an edit alone does an operation. The deletion of an absent key would abort the
-/// batch.
-fn needs_no_read(operation: &Operation) -> bool {
-    match operation {
-        Operation::Write(_, KeyWrite::Delete { .. }) => false,
-        Operation::Write(_, write) => write.condition_without_read() == Some(Condition::Free),
-        _ => false,
-    }
+fn locks(operation: &Operation) -> bool {
+    matches!(operation, Operation::Write(_, KeyWrite::Acquire { .. }))
 }
 
 /// Rejects a write that the client may not make, although no server has seen it.
@@ -193,6 +205,27 @@ impl Report {
 }
 
 impl Attempt {
+    /// Returns the attempt whose edits alone do all operations, if there is one.
+    fn without_reads(operations: &[Operation]) -> Result<Option<Self>, ApiError> {
+        let mut writes = Vec::new();
+        for operation in operations {
+            match operation {
+                // The deletion of an absent key would abort the batch.
+                Operation::Write(name, write) if !matches!(write, KeyWrite::Delete { .. }) => {
+                    let Some(condition) = write.condition_without_read() else { return Ok(None) };
+                    writes.push((name, write, condition));
+                }
+                _ => return Ok(None),
+            }
+        }
+
+        let mut attempt = Self::default();
+        for (name, write, condition) in writes {
+            attempt.push_edit(name, write, condition)?;
+        }
+        Ok((!attempt.edits.is_empty()).then_some(attempt))
+    }
+
     /// Applies the operations to the copy, and collects the errors of those that fail. The error
     /// for a session that has ended is certain only with `checks_sessions`.
     async fn apply_all(
@@ -204,7 +237,7 @@ impl Attempt {
         for (op_index, operation) in operations.iter().enumerate() {
             let result = match operation {
                 Operation::Write(_, KeyWrite::Acquire { session, .. })
-                    if (checks_sessions || !needs_no_read(operation))
+                    if (checks_sessions || !session.settings().lingers)
                         && !is_alive(registry, session).await? =>
                 {
                     Err(invalid_session(session))
@@ -334,17 +367,19 @@ impl Attempt {
         if let (Some(key), Some(content)) = (slot, write.content()) {
             key.content = Some(content.clone());
         }
-        self.push_edit(name, write)
+
+        // The guards take the place of any condition.
+        self.push_edit(name, write, Condition::Free)
     }
 
-    /// Adds the edit of a write, and its result. The guards take the place of any condition.
-    fn push_edit(&mut self, name: &Name, write: &KeyWrite) -> Result<(), ApiError> {
+    /// Adds the edit of a write, and its result.
+    fn push_edit(&mut self, name: &Name, write: &KeyWrite, condition: Condition) -> Result<(), ApiError> {
         if let Some(Content { flags, .. }) = write.content() {
             let shown = Content { value: Vec::new(), flags: *flags };
             self.reports.push(Report::Edited(self.edits.len(), shown));
             self.last_edits.insert(name.clone(), self.edits.len());
         }
-        self.edits.push(write.edit(name, Condition::Free)?);
+        self.edits.push(write.edit(name, condition)?);
         Ok(())
     }
 
@@ -363,20 +398,13 @@ impl Attempt {
         });
     }
 
-    /// Applies the attempt, and completes its results. Returns false if it has to start over.
+    /// Applies the edits, and completes the results. Returns false if it has to start over.
     async fn commit(
         &mut self,
         api: &ConsulApi,
         registry: &Registry<'_>,
         operations: &[Operation],
     ) -> Result<bool, ApiError> {
-        if self.edits.is_empty() || !self.errors.is_empty() {
-            if operations.iter().any(Operation::writes) {
-                check_permissions(registry, operations).await?;
-            }
-            return self.snapshot.is_whole(registry).await;
-        }
-
         let batch = Call::guarded_batch(Mode::Cp, &self.snapshot.guards, &self.edits);
         let reply = registry.with_large_values().edit(batch).await?;
         let outcomes = match reply.value {

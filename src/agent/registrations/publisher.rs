@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use jiff::Timestamp;
 use quorate_api::{Code, Holder, LeaseId, LeaseTerms, Meta, Mode, Page, Query, QueryResult};
-use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
+use quorate_client::{AccessToken, Call, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::file::SavedLease;
 use super::registration::MemberKey;
@@ -53,6 +54,7 @@ pub(super) async fn publish(
     wanted: watch::Receiver<Arc<WantedMembers>>,
     leases: watch::Sender<Vec<SavedLease>>,
     stopping: watch::Sender<bool>,
+    anti_entropy_requests: watch::Receiver<()>,
 ) {
     let client = client.with_access_token(&token);
     let previous_id = saved_lease_id(&leases, &token);
@@ -61,16 +63,17 @@ pub(super) async fn publish(
     if let Some(lease) = lease {
         let mode = client.mode();
         let publisher = MemberPublisher {
-            client,
+            client: client.clone(),
             token: token.clone(),
             lease: &lease,
             wanted,
+            anti_entropy_requests,
             joined: BTreeMap::new(),
         };
         let is_empty = tokio::select! {
             is_empty = publisher.run() => is_empty,
             () = keep_saving_lease_id(&leases, &token, &lease) => false,
-            () = keep_lingering(&lease, &stopping), if mode == Mode::Cp => false,
+            () = keep_lingering(&client, &lease, &stopping), if mode == Mode::Cp => false,
         };
 
         // `ap` may still apply an abandoned join, which nobody would delete (protocol C6). Any
@@ -136,9 +139,10 @@ async fn delete_lingering(
     Ok(())
 }
 
-/// Makes the lease and each of its replacements linger, until the agent stops in an orderly way. A
-/// machine that is shut down for good must not raise alerts. Never returns.
-async fn keep_lingering(lease: &Lease, stopping: &watch::Sender<bool>) {
+/// Makes the lease and each of its replacements linger, until the agent stops in an orderly way, or
+/// the access token is about to expire. In both cases, the machine is not dead, and must not be
+/// listed as such. Never returns.
+async fn keep_lingering(client: &Client, lease: &Lease, stopping: &watch::Sender<bool>) {
     let terms = LeaseTerms { linger_ms: LINGER.as_millis() as u64, heir: None };
     let keeping = async {
         let mut with_terms = None;
@@ -153,11 +157,30 @@ async fn keep_lingering(lease: &Lease, stopping: &watch::Sender<bool>) {
     let mut stopping = stopping.subscribe();
     tokio::select! {
         _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
+        () = wait_until_token_expires_soon(client) => {}
         () = keeping => {}
     }
     let _ = lease.set_terms(&LeaseTerms::default()).await;
     drop(stopping);
     std::future::pending().await
+}
+
+/// Returns one TTL before the client's access token expires, and never if it has no expiry.
+async fn wait_until_token_expires_soon(client: &Client) {
+    let expires_at = loop {
+        match client.call(Call::credential()).await {
+            Ok(credential) => break credential.expires_at,
+            Err(_) => sleep(jittered(LEASE_TTL)).await,
+        }
+    };
+    let Some(Ok(expires_at)) = expires_at.map(|at| at.parse::<Timestamp>()) else {
+        return std::future::pending().await;
+    };
+
+    // The expiry is by the wall clock, which may jump.
+    while Timestamp::now() + LEASE_TTL < expires_at {
+        sleep(LEASE_ID_PERIOD).await;
+    }
 }
 
 /// Keeps the saved id up to date, because a [`Lease`] replaces itself when it is lost. Never
@@ -201,6 +224,7 @@ struct MemberPublisher<'a> {
     lease: &'a Lease,
     /// The wanted members of all access tokens.
     wanted: watch::Receiver<Arc<WantedMembers>>,
+    anti_entropy_requests: watch::Receiver<()>,
     /// The memberships that the lease restores.
     joined: BTreeMap<MemberKey, JoinedMember>,
 }
@@ -254,9 +278,14 @@ impl MemberPublisher<'_> {
                 next_anti_entropy = next_anti_entropy.min(Instant::now() + jittered(RETRY_PAUSE));
             }
 
-            // The channel closes when the agent stops.
-            if let Ok(Err(_closed)) = timeout_at(next_anti_entropy, self.wanted.changed()).await {
-                return false;
+            tokio::select! {
+                biased;
+                // The channel closes when the agent stops.
+                changed = self.wanted.changed() => if changed.is_err() {
+                    return false;
+                },
+                Ok(()) = self.anti_entropy_requests.changed() => next_anti_entropy = Instant::now(),
+                () = sleep_until(next_anti_entropy) => {}
             }
         }
     }

@@ -62,6 +62,8 @@ pub(crate) struct Registrar {
     leases: watch::Sender<Vec<SavedLease>>,
     /// True once the agent is about to stop.
     stopping: watch::Sender<bool>,
+    /// Makes the publishers compare their leases with the wanted members.
+    anti_entropy_requests: watch::Sender<()>,
 }
 
 /// The last attempt to save the table.
@@ -103,6 +105,7 @@ impl Registrar {
             wanted: watch::Sender::default(),
             leases: watch::Sender::new(saved.leases),
             stopping,
+            anti_entropy_requests: watch::Sender::default(),
         }
     }
 
@@ -113,6 +116,10 @@ impl Registrar {
 
     pub fn read<T>(&self, read: impl FnOnce(&RegistrationTable) -> T) -> T {
         read(&self.table.lock())
+    }
+
+    pub(super) fn request_anti_entropy(&self) {
+        self.anti_entropy_requests.send_replace(());
     }
 
     /// Returns the number of changes since the agent started.
@@ -431,6 +438,7 @@ impl Registrar {
             self.wanted.subscribe(),
             self.leases.clone(),
             self.stopping.clone(),
+            self.anti_entropy_requests.subscribe(),
         );
         tasks.spawn(async move {
             publishing.await;

@@ -37,6 +37,7 @@ fn verified(token: &str) -> Requester {
         read_groups: Vec::new(),
         inspect: false,
         backup: false,
+        expires_at: None,
     };
     let rights = LocalRights::new(credential, &Config::default());
     Requester { rights: Some(rights), ..unverified(token) }

@@ -104,6 +104,10 @@ pub struct CredentialBody {
     /// True if the client has the permission to take a backup. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backup: bool,
+    /// The time at which the client's access token expires. Absent if it does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(format = "date-time"))]
+    pub expires_at: Option<String>,
 }
 
 impl CredentialBody {

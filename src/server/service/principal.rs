@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_api::{Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis};
+use quorate_api::{Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis, write};
 use quorate_table::{Admission, Rights, TokenHash};
 
 use crate::limits::{Tenant, Usage};
@@ -271,6 +271,7 @@ impl Principal {
             read_groups,
             inspect,
             backup,
+            expires_at: self.expires_at().map(|at| write::time(at).to_string()),
         })
     }
 

@@ -1,12 +1,14 @@
 //! Instances that fail, or whose machine has died, as other machines see them (protocol G6).
 
+use std::process::Command;
+
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use test_support::nodes::Nodes;
+use test_support::nodes::{Nodes, quorate_path};
 use test_support::{temporary, until};
 
-use super::support::{Agent, at_server, node_and_agent, web};
+use super::support::{Agent, Credential, GuardedNode, at_server, node_and_agent, web};
 
 /// Waits until `health/state/critical` lists exactly these checks.
 #[track_caller]
@@ -102,4 +104,35 @@ fn g6_an_agent_deletes_the_lingering_instances_of_its_machine_that_it_no_longer_
         let listed = agent.get("/v1/catalog/service/web").json();
         listed[0]["ServiceID"] == "b" && listed[1].is_null()
     });
+}
+
+#[test]
+#[ignore = "long: it waits for an access token and two leases to expire"]
+fn g6_the_end_of_an_access_token_does_not_make_a_live_machine_look_dead() {
+    let admin = Credential::admin();
+    let nodes = GuardedNode::start(&[&admin.line]);
+    let credential = |args: &str| {
+        let mut command = Command::new(quorate_path());
+        command.arg("credential").args(args.split(' ')).env("QUORATE_CREDENTIAL", &admin.token);
+        command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.nodes.http_port(0)));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    };
+    credential("create first-admin --admin");
+    let [expiring, revoked, observer] =
+        ["n1", "n2", "n3"].map(|name| nodes.agent(&admin, &["--node-name", name]));
+    for (agent, id, port, flags) in
+        [(&expiring, "a", 80, " --ttl 15s"), (&revoked, "b", 81, ""), (&revoked, "c", 82, "")]
+    {
+        let token = credential(&format!("create {id} --write web{flags}"));
+        agent.put(&format!("service/register?token={token}"), &web(id, port, json!({})));
+    }
+    observer.wait_members("web", &["a", "b", "c"]);
+
+    credential("revoke b");
+    observer.wait_members("web", &["c"]);
+    for agent in [&observer, &revoked] {
+        wait_critical(agent, &["service:web:10.0.0.1:81"]);
+    }
 }

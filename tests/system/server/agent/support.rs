@@ -404,6 +404,11 @@ impl Credential {
         Self::with(&rights)
     }
 
+    pub fn admin() -> Self {
+        let permissions = Permissions { admin: true, ..Permissions::default() };
+        Self::with(&Rights::new("admin".parse().unwrap(), permissions))
+    }
+
     /// Returns a credential that may write exactly these services.
     pub fn exact(name: &str, services: &[&str]) -> Self {
         let write_exact = services.iter().map(|service| service.parse().unwrap()).collect();

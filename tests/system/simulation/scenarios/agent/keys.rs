@@ -100,7 +100,7 @@ fn g2_a_write_is_one_request_and_a_transaction_at_most_two() {
             ("txn".to_owned(), txn("set"), 1),
             ("txn".to_owned(), txn("get"), 1),
             ("txn".to_owned(), txn("delete"), 2),
-            ("txn".to_owned(), txn("cas"), 2),
+            ("txn".to_owned(), txn("cas"), 1),
             ("txn".to_owned(), txn("delete-tree"), 2),
         ] {
             agent.link.forget_requests();

@@ -47,6 +47,28 @@ fn g6_each_access_token_has_one_lease_of_10_seconds() {
 }
 
 #[test]
+fn g6_a_deregistered_service_that_a_restore_brings_back_is_deleted_within_seconds() {
+    simulated(async |simulation, test| {
+        let nodes = servers(&simulation, &test, 1).await;
+        let agent = AgentPlan::new(Mode::Cp).ready(&nodes).await;
+        for port in [1, 2] {
+            let service = json!({ "Name": "web", "ID": port.to_string(), "Port": port });
+            agent.put(REGISTER, service).await;
+        }
+        let listed = at_server(&nodes, "GET", "cp/groups/web/members", Value::Null).await;
+        let saved = &listed["members"][1];
+        agent.put("/v1/agent/service/deregister/2", "").await;
+        sleep(seconds(1)).await;
+
+        let path = format!("cp/groups/web/members/{}", saved["member"].as_str().unwrap());
+        let restored = json!({ "lease": saved["lease"], "meta": saved["meta"] });
+        at_server(&nodes, "PUT", &path, restored).await;
+        sleep(seconds(3)).await;
+        assert_eq!(leases(&nodes).await.len(), 1);
+    });
+}
+
+#[test]
 fn g6_unwanted_members_are_deleted_about_every_30_seconds_and_soon_after_a_failed_request() {
     simulated(async |simulation, test| {
         let nodes = servers(&simulation, &test, 1).await;
