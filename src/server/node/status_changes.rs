@@ -21,7 +21,7 @@ use quorate_api::{
     NodeStatus, PeerState, without_reserve,
 };
 
-use crate::raft::election::leadership::DISK_TIMEOUT;
+use crate::raft::election::timing::DISK_TIMEOUT;
 
 /// A disk counts as slow when the median of the latest log writes reaches this latency, and as fast
 /// again below half of it.

@@ -10,7 +10,8 @@ use quorate_api::NodeId;
 use quorate_api::injected_bugs::InjectedBugs;
 
 use super::election::contacts::Contacts;
-use super::election::leadership::{Leadership, Timing};
+use super::election::leadership::Leadership;
+use super::election::timing::Timing;
 use super::lease::timers::LeaseClock;
 use super::replication::pool::PeerPool;
 use super::state_machine::{Raft, StateView};

@@ -45,7 +45,7 @@ mod waiting_requests;
 mod tests;
 
 #[cfg(any(test, feature = "injected-bugs"))]
-pub use election::leadership::Timing;
+pub use election::timing::Timing;
 pub use node::{RaftConfig, RaftNode};
 pub use registry::RaftRegistry;
 pub use startup::start;

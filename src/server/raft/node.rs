@@ -31,7 +31,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::credentials::CredentialLog;
 use super::election::fitness::MemberHealth;
-use super::election::leadership::{Leadership, Timing};
+use super::election::leadership::Leadership;
+use super::election::timing::Timing;
 use super::handles::RaftHandles;
 use super::registry::RaftRegistry;
 use super::replication::autopilot::DeadMemberPolicy;

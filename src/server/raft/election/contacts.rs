@@ -24,8 +24,8 @@ use quorate_api::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::leadership::Timing;
 use super::suspicion_timeout::SuspicionTimeout;
+use super::timing::Timing;
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::staleness::StalenessTracker;
 use crate::raft::storage::disk_budget::DiskCapacity;

@@ -29,11 +29,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::contacts::Contacts;
 use super::fitness::MemberHealth;
-use super::leadership::{KnownLeader, Leadership, Timing};
+use super::leadership::{KnownLeader, Leadership};
 use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
+use super::timing::Timing;
 use crate::env::Env;
 use crate::net::identity::Purpose;
 use crate::net::shared::DialError;

@@ -29,8 +29,9 @@ use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{NodeId, injected, quorum_of};
 
 use super::contacts::Contacts;
-use super::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
+use super::leadership::{KnownLeader, Leadership};
 use super::ranking::{DiskGrade, Ranking, Voter};
+use super::timing::{DISK_TIMEOUT, Timing};
 use crate::net::link_monitor::LinkMonitor;
 use crate::net::transport::PeerTransport;
 use crate::raft::handles::RaftHandles;

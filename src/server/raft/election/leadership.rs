@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::contacts::{Contacts, ElectedLeader};
 use super::disk_lag::DiskLag;
+use super::timing::{DISK_TIMEOUT, Timing};
 use crate::raft::replication::message::LeaderReport;
 use crate::raft::replication::progress::ReplicationProgress;
 use crate::raft::state_machine::{Raft, StateView};
@@ -44,40 +45,9 @@ use crate::raft::types::TypeConfig;
 type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
-/// The time after which a disk that has not finished a write counts as hanging.
-pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The interval at which a waiter checks for changes that no channel reports, such as a leader's
 /// silence.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-
-/// The heartbeat interval and the election timeouts. A wider `election_min..election_max` makes
-/// split votes rarer. Shorter timeouts speed up failover, but more often replace a leader that is
-/// merely slow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// The time between two heartbeats of a leader.
-    pub heartbeat: Duration,
-    /// The base of the random wait before a campaign, and the longest suspicion timeout.
-    pub election_min: Duration,
-    /// The silence after which a node stops relying on a leader, or a leader on a follower.
-    pub election_max: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        let ms = Duration::from_millis;
-        Self { heartbeat: ms(100), election_min: ms(400), election_max: ms(800) }
-    }
-}
-
-impl Timing {
-    /// Returns the maximum time allowed for an election. It is at least [`DISK_TIMEOUT`], because a
-    /// voter responds only once its vote is on disk.
-    pub fn election_limit(&self) -> Duration {
-        DISK_TIMEOUT.max(self.election_max * 2)
-    }
-}
 
 /// The leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

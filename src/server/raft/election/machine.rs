@@ -42,8 +42,8 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use super::contacts::ElectedLeader;
-use super::leadership::Timing;
 use super::ranking::{Advantage, BetterLeader};
+use super::timing::Timing;
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 

@@ -6,6 +6,7 @@
 //! - [`fitness`]: which members work, and the other facts for that ranking
 //! - [`disk_lag`]: how far one voter's disk is behind those of the others
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
+//! - [`timing`]: the configured timeouts
 //! - [`contacts`]: what this node has last heard from each peer
 //! - [`suspicion_timeout`]: how long a leader may be silent, given its recent punctuality
 //! - [`leadership`]: who leads, and whether this node is in contact with a majority
@@ -22,6 +23,7 @@ pub mod machine;
 pub mod ranking;
 pub mod status;
 mod suspicion_timeout;
+pub mod timing;
 
 #[cfg(test)]
 mod tests;

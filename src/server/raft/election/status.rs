@@ -19,7 +19,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::leadership::{Leadership, Timing};
+use super::leadership::Leadership;
+use super::timing::Timing;
 
 /// This node's contact with a leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

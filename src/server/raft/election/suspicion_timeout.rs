@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::leadership::Timing;
+use super::timing::Timing;
 
 /// With this timeout, a voter outlasts a heartbeat interval and one TCP retransmission (200 ms).
 const TIMEOUT_MIN: Duration = Duration::from_millis(140);

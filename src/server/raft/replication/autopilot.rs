@@ -24,7 +24,8 @@ use crate::cluster::{MembershipChange, one_more_raises_quorum};
 use crate::metrics::AUDIT;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::fitness::MemberHealth;
-use crate::raft::election::leadership::{Leadership, Timing};
+use crate::raft::election::leadership::Leadership;
+use crate::raft::election::timing::Timing;
 use crate::raft::handles::RaftHandles;
 use crate::raft::state_machine::StateView;
 

@@ -38,7 +38,8 @@ use crate::cluster::{ClusterMember, MembershipChange, MembershipOutcome, Members
 use crate::net::identity::PROTOCOL_VERSION_MIN;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::fitness::MemberHealth;
-use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
+use crate::raft::election::leadership::{KnownLeader, Leadership};
+use crate::raft::election::timing::Timing;
 use crate::raft::handles::RaftHandles;
 use crate::raft::requests::reads::Reads;
 use crate::raft::requests::router::Router;

@@ -48,7 +48,7 @@ use crate::net::fault::Direction;
 use crate::net::identity::Purpose;
 use crate::net::transport::PeerTransport;
 use crate::raft::election::contacts::Contacts;
-use crate::raft::election::leadership::DISK_TIMEOUT;
+use crate::raft::election::timing::DISK_TIMEOUT;
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
 use crate::raft::storage::trim::SlowFollowers;
 use crate::raft::types::{LogId, TypeConfig, Vote};

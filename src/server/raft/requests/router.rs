@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::forward::{ForwardRequest, ForwardResult, Forwarder};
 use super::reads::{ReadContext, Reads};
 use crate::net::rpc::RpcError;
-use crate::raft::election::leadership::{KnownLeader, Leadership, Timing};
+use crate::raft::election::leadership::{KnownLeader, Leadership};
+use crate::raft::election::timing::Timing;
 use crate::raft::state_machine::StateView;
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 

@@ -10,12 +10,12 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use crate::raft::election::contacts::ElectedLeader;
-use crate::raft::election::leadership::Timing;
 use crate::raft::election::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     ProbeResult,
 };
 use crate::raft::election::ranking::{Advantage, BetterLeader};
+use crate::raft::election::timing::Timing;
 use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 

@@ -134,7 +134,8 @@ impl Voting {
 
         let leader = context.followed_leader()?;
         let silence = context.age(leader.ms);
-        let is_live = silence < at_least(2 * context.suspicion_ms_min()) && !context.may_think_dead(leader);
+        let is_live =
+            silence < at_least(2 * context.suspicion_ms_min()) && !context.may_think_dead(leader);
         is_live.then(|| format!("it heard its leader {silence} ms ago"))
     }
 
