@@ -15,6 +15,8 @@ import (
 const (
 	// stepPeriod is the longest time between two steps of a worker.
 	stepPeriod = 100 * time.Millisecond
+	// noticeMin is the least grace period that the end of a lease leaves to a handler.
+	noticeMin = time.Second
 	// claimsMax is the number of shards that a worker requests at a time.
 	claimsMax = 8
 	// failurePause follows a failed request or handler, and takenPause a race for a shard.
@@ -166,7 +168,9 @@ type claim struct {
 	startedAt time.Time
 	// overtime is how long the handler has been running since it was told to stop. It is counted in
 	// ticks, so that a pause of the whole process does not make the handler look stuck.
-	overtime    time.Duration
+	overtime time.Duration
+	// hadNotice is true if the shard was still owned after noticeMin of overtime.
+	hadNotice   bool
 	isReleasing bool
 }
 
@@ -468,9 +472,17 @@ func (w *worker) countOvertime() {
 		if !c.isRunning() || c.isWanted() || w.isStuck(c) {
 			continue
 		}
-		if c.overtime += stepPeriod; w.isStuck(c) {
+		c.overtime += stepPeriod
+
+		// After a yield, the lease may end first, and another worker is about to get the shard.
+		if c.held.Owned().Err() == nil {
+			c.hadNotice = c.overtime >= noticeMin
+		} else if c.hadNotice {
+			c.overtime += w.pool.Grace
+		}
+		if w.isStuck(c) {
 			stuck := fmt.Errorf("%w: that of shard %d has not returned within %v after its "+
-				"context ended, so let this process exit", ErrHandlerStuck, c.index, w.pool.Grace)
+				"context ended, or before its lease did, so let this process exit", ErrHandlerStuck, c.index, w.pool.Grace)
 			w.err = errors.Join(w.err, stuck)
 			w.stop(stuck)
 		}

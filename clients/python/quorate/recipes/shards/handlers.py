@@ -117,6 +117,9 @@ class Handler(abc.ABC):
 class ThreadHandler(Handler):
     """A handler in a daemon thread, which cannot be forced, but lets the process exit."""
 
+    #: True if the shard was still owned `STUCK_MIN` after the handler was stopped.
+    _had_notice = False
+
     def start(self, function: Callable[[Shard], object]) -> Handler:
         try:
             background.start(f"shard {self.shard.index}", lambda: self._run(function))
@@ -127,7 +130,13 @@ class ThreadHandler(Handler):
         return self
 
     def enforce(self) -> bool:
-        return time.monotonic() >= self._stopped_at + max(self._grace, STUCK_MIN)
+        at = time.monotonic()
+        # After a yield, the lease may end first, and another worker is about to get the shard.
+        if self.shard.owned:
+            self._had_notice = at >= self._stopped_at + STUCK_MIN
+        elif self._had_notice:
+            return True
+        return at >= self._stopped_at + max(self._grace, STUCK_MIN)
 
     def _run(self, function: Callable[[Shard], object]) -> None:
         is_in_handler.set(True)

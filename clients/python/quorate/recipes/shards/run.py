@@ -212,7 +212,8 @@ class Coordinator:
         advice = (
             "The shard is not released until the handler or this process ends, so let the process "
             "exit, with os._exit if a thread pool hangs. A handler has to return within "
-            f"grace={worker.settings.grace:g} seconds once shard.valid is false."
+            f"grace={worker.settings.grace:g} seconds once shard.valid is false, and before its "
+            "lease ends."
         )
         log(logging.ERROR, f"{title} {advice}")
 
