@@ -13,6 +13,8 @@ ENV QUORATE_DATA=/data \
     XDG_STATE_HOME=/data \
     QUORATE_HTTP=0.0.0.0:7401 \
     QUORATE_PEER=0.0.0.0:7501
+# The server listens on all addresses, so it needs credentials, or the flag --allow-anonymous.
+ENV QUORATE_ALLOW_ANONYMOUS=false
 VOLUME /data
 EXPOSE 7401 7501
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s CMD ["/quorate", "health"]

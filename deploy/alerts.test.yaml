@@ -38,6 +38,7 @@ tests:
     interval: 30s
     input_series:
       - {series: 'up{job="quorate",instance="down"}', values: '0x40'}
+      - {series: 'up{job="quorate",instance="up"}', values: '1x40'}
       - {series: 'quorate_cp_has_quorum{instance="cut-off"}', values: '0x40'}
       - {series: 'quorate_cp_has_leader{instance="cut-off"}', values: '0x40'}
       - {series: 'quorate_ap_is_sure{instance="cut-off"}', values: '1x20 0x20'}
@@ -119,11 +120,39 @@ tests:
       - {series: 'quorate_credentials_info{instance="b",cluster_id="missed",digest="new"}', values: '1x10'}
       - {series: 'quorate_credentials_info{instance="c",cluster_id="done",digest="old"}', values: '1 1 1 stale'}
       - {series: 'quorate_credentials_info{instance="d",cluster_id="done",digest="new"}', values: '1x10'}
+      - {series: 'quorate_credentials_generation{instance="e",cluster_id="behind"}', values: '4x10'}
+      - {series: 'quorate_credentials_generation{instance="f",cluster_id="behind"}', values: '5x10'}
+      - {series: 'quorate_credentials_generation{instance="g",cluster_id="busy"}', values: '4+2x10'}
+      - {series: 'quorate_credentials_generation{instance="h",cluster_id="busy"}', values: '5+2x10'}
     promql_expr_test:
       - expr: count by (alertname, cluster_id) (max_over_time(ALERTS{alertstate="firing"}[9m]))
         eval_time: 9m
         exp_samples:
           - {labels: '{alertname="QuorateCredentialsDiffer",cluster_id="missed"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsDiffer",cluster_id="behind"}', value: 1}
+
+  - name: a total outage is critical, even if the targets vanish
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate",instance="a"}', values: '1 1 0 0 0 0 stale'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="QuorateAllServersDown",alertstate="firing"})', eval_time: 4m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: 'count(ALERTS{alertname="QuorateAllServersDown",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{}', value: 1}]}
+
+  - name: backups that stop or never begin raise an alert, and a restart does not
+    interval: 5m
+    input_series:
+      - {series: 'quorate_cluster_info{cluster_id="never"}', values: '1x60'}
+      - {series: 'quorate_cluster_info{cluster_id="stopped"}', values: '1x60'}
+      - {series: 'quorate_backup_timestamp_seconds{cluster_id="stopped"}', values: '1x60'}
+      - {series: 'quorate_cluster_info{cluster_id="restarts"}', values: '1x60'}
+      - {series: 'quorate_backup_timestamp_seconds{cluster_id="restarts"}', values: '1 _x11 3600 _x11 7200 _x11 10800 _x11 14400'}
+    promql_expr_test:
+      - expr: count by (cluster_id) (ALERTS{alertname="QuorateBackupTooOld",alertstate="firing"})
+        eval_time: 4h
+        exp_samples:
+          - {labels: '{cluster_id="never"}', value: 1}
+          - {labels: '{cluster_id="stopped"}', value: 1}
 
   - name: an agent's restart and a short maintenance raise no alert
     interval: 30s

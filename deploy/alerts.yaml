@@ -16,6 +16,16 @@ groups:
           description: Check that the server is running.
           runbook_url: docs/operations/runbook.md#quoratenodedown
 
+      # The other critical alerts need a server that responds. This one also fires if the targets vanish.
+      - alert: QuorateAllServersDown
+        expr: count by (job) (max_over_time(up{job="quorate"}[1d])) unless count by (job) (up{job="quorate"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No server responds to Prometheus
+          description: Check that the servers are running, and the error of the scrapes.
+          runbook_url: docs/operations/runbook.md#quorateallserversdown
+
       - alert: QuorateNoQuorum
         expr: quorate_cp_has_quorum == 0
         for: 30s
@@ -184,8 +194,31 @@ groups:
           description: Replace the file.
           runbook_url: docs/operations/runbook.md#quoratecertificateends
 
+      - alert: QuorateAccessTokenEnds
+        expr: min by (job, id) (quorate_access_token_expiry_timestamp_seconds) - time()
+        labels: {severity: warning}
+        annotations:
+          summary: "The access token {{ $labels.id }} is still in use, and expires in {{ $value | humanizeDuration }}"
+          description: Find it with "quorate credential list", and rotate it.
+          runbook_url: docs/operations/runbook.md#quorateaccesstokenends
+
+      # A server forgets the time when it restarts. A new cluster gets 90m for its first hourly backup.
+      - alert: QuorateBackupTooOld
+        expr: >
+          count by (job, cluster_id) (quorate_cluster_info)
+          unless count by (job, cluster_id) (time() - max_over_time(quorate_backup_timestamp_seconds[2h]) < 2 * 3600)
+        for: 90m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster {{ $labels.cluster_id }} has no recent backup"
+          description: Read the log of the backup job.
+          runbook_url: docs/operations/runbook.md#quoratebackuptooold
+
+      # Servers are scraped at different times, so each only has to have the changes of 2m ago.
       - alert: QuorateCredentialsDiffer
-        expr: count by (job, cluster_id) (count by (job, cluster_id, digest) (quorate_credentials_info)) > 1
+        expr: >
+          count by (job, cluster_id) (count by (job, cluster_id, digest) (quorate_credentials_info)) > 1
+          or min by (job, cluster_id) (quorate_credentials_generation) < max by (job, cluster_id) (quorate_credentials_generation offset 2m)
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -18,7 +18,7 @@ x-node: &node
   restart: unless-stopped
   # Docker restarts a container regardless of its exit code. To avoid a restart loop, a removed
   # server logs the reason and then stays idle and unhealthy.
-  command: [serve, --idle-when-removed]
+  command: [serve, --idle-when-removed, --allow-anonymous]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -142,6 +142,14 @@ fn every_kind_of_file_may_be_saved_in_every_form() {
 }
 
 #[test]
+fn the_body_of_a_request_may_have_a_byte_order_mark() {
+    let nodes = Nodes::start(1, &[]);
+    let body = "\u{feff}{\"owner\":\"café\"}\r\n";
+    let response = http(nodes.http_port(0), "PUT", "/v1/cp/names/a", body).unwrap();
+    assert_eq!(response.json()["owner"], "café", "{response:?}");
+}
+
+#[test]
 fn a_setting_is_used_or_rejected_but_never_ignored() {
     let rows = [
         ("QUORATE_SEED=a,b,c quorate serve --exit-with-stdin --data /dev/null", "QUORATE_SEEDS"),
@@ -169,6 +177,16 @@ fn a_setting_is_used_or_rejected_but_never_ignored() {
             "exit 0",
         ),
         ("quorate credential new a --write 'billing/*'", "remove the star"),
+        ("quorate credential new a --write a/,b/", "repeat it"),
+        (
+            "QUORATE_DATA='/volume # ssd' quorate serve --exit-with-stdin --data /dev/null",
+            "comment",
+        ),
+        (
+            "QUORATE_ALLOW_ANONYMOUS=false quorate serve --exit-with-stdin --data /dev/null",
+            "anybody",
+        ),
+        ("quorate register a --owner o --meta '\u{feff}{}' $AT", "exit 0"),
         ("quorate names --prefix 'billing/*' $AT", "remove the star"),
     ];
 

@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
-resources: [statefulset.yaml, services.yaml, disruption-budget.yaml, network-policy.yaml]
+resources: [statefulset.yaml, services.yaml, disruption-budget.yaml, network-policy.yaml, backups.yaml]
 
 images:
   # Add newName, with the registry to which you have pushed the image.

@@ -83,8 +83,8 @@ pub use crate::wire::body::{
 };
 pub use crate::wire::changed::{ChangedBody, NameSelection};
 pub use crate::wire::cluster::{
-    AcknowledgedBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody, LeaderBody,
-    MemberBody, ReadyBody, RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
+    AcknowledgedBody, BackupReportBody, ConflictBody, ConflictsBody, ContenderBody, CredentialBody,
+    LeaderBody, MemberBody, ReadyBody, RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
 };
 pub use crate::wire::cluster_status::{
     ApStatus, BrokenLink, ClusterStatus, CpStatus, DiskStatus, LimitedResource, LostTraffic,

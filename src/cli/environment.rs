@@ -121,6 +121,13 @@ fn check_value(name: &str, value: &str) -> Result<(), String> {
         ));
     }
 
+    if value.split(char::is_whitespace).skip(1).any(|word| word.starts_with('#')) {
+        return Err(format!(
+            "the value of {name} has a comment, which systemd and Docker pass on: move it to a \
+             line of its own"
+        ));
+    }
+
     // The error for a missing file would print the secret.
     if name != "QUORATE_CREDENTIAL" && quorate_input::has_secret(value) {
         return Err(format!("{name} has the content of a file: set it to the path of a file"));

@@ -4,6 +4,7 @@
 //! - [`connect`], [`output`], [`logging`]: sending requests, and printing responses and logs
 //! - [`environment`]: rejects environment variables that would be ignored or misread
 //! - [`secrets`]: keeps a secret in the wrong flag out of errors and logs
+//! - [`private_file`]: writes a secret or a backup, privately and atomically
 //! - [`os_signals`]: the signals that stop a command, and those that a server ignores
 //! - [`entries`], [`names`], [`groups`], [`leases`], [`local_cluster`], [`servers`]: the commands,
 //!   by the sections of `--help`
@@ -24,6 +25,7 @@ mod logging;
 mod names;
 mod os_signals;
 mod output;
+mod private_file;
 mod program;
 #[cfg(feature = "referee")]
 mod referee;
@@ -45,8 +47,8 @@ use self::leases::{batch, lease, watch};
 use self::local_cluster::{dev, faults};
 use self::names::{conflicts, describe, history, lock, yielding};
 use self::servers::{
-    agent, backup, cluster, completions, credential, health, process_limits, provision, serve,
-    tenants,
+    agent, backup, cluster, completions, credential, health, process_limits, provision, restore,
+    serve, tenants,
 };
 
 /// The exit codes of all commands.
@@ -143,7 +145,7 @@ enum Command {
     /// Saves the whole cp table in a file, or verifies such a file
     Backup(backup::BackupArgs),
     /// Creates the first server of a new cluster from a backup, offline
-    Restore(backup::RestoreArgs),
+    Restore(restore::RestoreArgs),
     /// Creates, lists and revokes access tokens
     #[command(subcommand)]
     Credential(credential::CredentialCommand),
@@ -341,7 +343,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Run(args) => return run::run(args),
         Command::Credential(command) => credential::run(command),
         Command::Backup(args) => backup::backup(args),
-        Command::Restore(args) => backup::run_restore(args),
+        Command::Restore(args) => restore::run(args),
         #[cfg(feature = "referee")]
         Command::Referee(command) => referee::run(command),
     };

@@ -48,6 +48,13 @@ impl Text {
     }
 }
 
+/// Returns the body of a request as UTF-8, if it is a file with a byte order mark and valid text.
+pub fn without_mark(body: &[u8]) -> Option<Vec<u8>> {
+    let (encoding, mark_len) = encoding_rs::Encoding::for_bom(body)?;
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&body[mark_len..])?;
+    Some(text.into_owned().into_bytes())
+}
+
 /// Trims a secret, a line or an item of a list. Besides white space, this removes the byte order
 /// marks that `cat` leaves in the middle of a file.
 pub fn trim(text: &str) -> &str {

@@ -53,10 +53,11 @@ mod trust;
 #[cfg(any(test, feature = "injected-bugs"))]
 mod tests;
 
-pub use quorate_table::{FIRST_REVISION_MAX, Rights, TokenHash};
+pub use quorate_table::{ClusterCredentials, FIRST_REVISION_MAX, Rights, TokenHash};
 
 pub use crate::credentials::{
-    CredentialsFile, check_not_token, create_credential, generate_token, parse_token_id,
+    CredentialsFile, check_not_token, create_credential, credential_line, generate_token,
+    parse_token_id,
 };
 pub use crate::env::Env;
 pub use crate::http::message_body;

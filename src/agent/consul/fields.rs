@@ -162,7 +162,8 @@ fn is_zero_field(name: &str, value: &Value) -> bool {
 /// Parses the body of a request. Like Go's decoder, it replaces invalid UTF-8, and ignores whatever
 /// follows the first value.
 pub(super) fn parse_as_go<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    let text = String::from_utf8_lossy(body);
+    let unmarked = quorate_input::without_mark(body);
+    let text = String::from_utf8_lossy(unmarked.as_deref().unwrap_or(body));
     let json = || serde_json::Deserializer::from_str(&text);
     let parsed = UniqueKeys { are_fields: true }.deserialize(&mut json());
     parsed

@@ -373,7 +373,12 @@ impl Attempt {
     }
 
     /// Adds the edit of a write, and its result.
-    fn push_edit(&mut self, name: &Name, write: &KeyWrite, condition: Condition) -> Result<(), ApiError> {
+    fn push_edit(
+        &mut self,
+        name: &Name,
+        write: &KeyWrite,
+        condition: Condition,
+    ) -> Result<(), ApiError> {
         if let Some(Content { flags, .. }) = write.content() {
             let shown = Content { value: Vec::new(), flags: *flags };
             self.reports.push(Report::Edited(self.edits.len(), shown));

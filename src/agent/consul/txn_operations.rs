@@ -69,6 +69,8 @@ impl Operation {
 pub(super) fn parse_operations(body: &[u8]) -> Result<Vec<Operation>, ApiError> {
     let invalid =
         |error: serde_json::Error| ApiError::bad(format!("Failed to parse body: {error}"));
+    let unmarked = quorate_input::without_mark(body);
+    let body = unmarked.as_deref().unwrap_or(body);
     let items = serde_json::from_slice::<Option<Vec<Map<String, Value>>>>(body).map_err(invalid)?;
     let items = items.unwrap_or_default();
     if items.len() > OPERATIONS_MAX {

@@ -77,6 +77,14 @@ pub struct SnapshotBody {
     pub index: u64,
 }
 
+/// The response to the report that a backup has been stored.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BackupReportBody {
+    /// The node id of the server whose metrics show the backup.
+    pub node: u64,
+}
+
 /// The client's permissions. A prefix covers the names and groups that begin with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

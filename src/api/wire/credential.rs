@@ -58,7 +58,8 @@ pub struct NewTokenBody {
     /// The name of the token's credential, which is created unless it exists.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub name: CredentialName,
-    /// The permissions of a new credential. For an existing one, omit or repeat its permissions.
+    /// The permissions, which a new credential needs, even if they are `{}`. For an existing one,
+    /// omit or repeat its permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<Permissions>,
     /// The SHA-256 hash of the token, in hexadecimal. Without it, the server creates a token.

@@ -150,9 +150,14 @@ impl LargeMetaArg {
     }
 }
 
+/// Parses metadata, which may be the content of a file with a byte order mark.
+pub(crate) fn any_meta(text: &str) -> Result<Meta, String> {
+    quorate_input::trim(text).parse::<Meta>().map_err(|error| error.to_string())
+}
+
 /// Parses the metadata of a command that has no `--large-meta`.
 pub(crate) fn small_meta(text: &str) -> Result<Meta, String> {
-    let meta = text.parse::<Meta>().map_err(|error| error.to_string())?;
+    let meta = any_meta(text)?;
     if meta.is_large() { Err("metadata has at most 16 KiB".to_owned()) } else { Ok(meta) }
 }
 

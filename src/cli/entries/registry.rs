@@ -18,7 +18,7 @@ use quorate_process::shell_word;
 use super::delete_prefix::{self, PrefixArgs};
 use super::flags::{
     AcksArg, ConditionArgs, ConsistencyArgs, GuardArgs, HiddenArg, LargeMetaArg, NoMetaArg,
-    PageArgs, PrefixPageArgs, UntilArgs, run_query, small_meta,
+    PageArgs, PrefixPageArgs, UntilArgs, any_meta, run_query, small_meta,
 };
 use super::guarded;
 use super::hold::{hold_membership, hold_name, reporting_client};
@@ -38,7 +38,7 @@ pub(crate) enum RegistryCommand {
         owner: Owner,
         /// A JSON object to store with the name [default: this owner's current metadata; with
         /// --ttl, {}]
-        #[arg(long, value_name = "JSON")]
+        #[arg(long, value_name = "JSON", value_parser = any_meta)]
         meta: Option<Meta>,
         #[command(flatten)]
         large: LargeMetaArg,

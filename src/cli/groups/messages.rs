@@ -73,7 +73,7 @@ impl MessageArgs {
         let message = if self.text {
             to_raw_value(&self.message)?
         } else {
-            RawValue::from_string(self.message.clone()).map_err(|error| {
+            RawValue::from_string(quorate_input::trim(&self.message).to_owned()).map_err(|error| {
                 format!(
                     "the message is not JSON ({error}): enclose a string in \"…\", or add --text"
                 )

@@ -218,7 +218,7 @@ fn is_rejection(code: Code) -> bool {
     row.kind == CodeKind::Rejection || row.status == HTTP_CONFLICT
 }
 
-fn print_rejection(code: Code, detail: &str, format: Format) {
+pub(super) fn print_rejection(code: Code, detail: &str, format: Format) {
     match format {
         Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
         Format::Json => {

@@ -3,14 +3,15 @@
 //! A *credential* is a named set of permissions, with any number of access tokens. A token is made
 //! here, and only its hash is sent, so that it is known even if the response gets lost.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context;
 use clap::{Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
 use quorate_api::{
-    AddTokensBody, CredentialChangeBody, CredentialListBody, CredentialName, Name, NewTokenBody,
-    Permissions,
+    AddTokensBody, Code, CredentialChangeBody, CredentialListBody, CredentialName, Name,
+    NewTokenBody, Permissions,
 };
 use quorate_client::{Call, Client, Error};
 use quorate_server::{
@@ -19,10 +20,11 @@ use quorate_server::{
 use serde::Serialize;
 use serde_json::json;
 
-use super::cluster::{report_failure, with_time_for_a_change};
+use super::cluster::{print_rejection, report_failure, with_time_for_a_change};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError, prefix};
 use crate::cli::output::{Format, plural, print_json, table};
+use crate::cli::private_file::{Draft, resolve};
 
 /// The number of access tokens in one request of an import.
 const IMPORT_CHUNK_LEN: usize = 500;
@@ -39,6 +41,9 @@ pub(crate) enum CredentialCommand {
         name: CredentialName,
         #[command(flatten)]
         permissions: PermissionArgs,
+        /// Write the access token to this file, privately, and only once the cluster has it
+        #[arg(long, value_name = "FILE")]
+        output: Option<PathBuf>,
         /// Let the access token expire after this time, such as 12h or 90d
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         ttl: Option<Duration>,
@@ -62,15 +67,19 @@ pub(crate) enum CredentialCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Revokes one access token, or a credential with all its tokens. The exit code is 1 if a
+    /// Revokes one access token, or a credential with all its tokens. The exit code is 2 if a
     /// server has not confirmed that
     #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Revoke {
         /// The name of the credential
-        name: CredentialName,
+        #[arg(required_unless_present = "token_file")]
+        name: Option<CredentialName>,
         /// The id of the access token, from `quorate credential list` [default: all its tokens]
         #[arg(value_parser = parse_token_id)]
         id: Option<String>,
+        /// Revoke the access token in this file instead, such as one that has leaked
+        #[arg(long, value_name = "FILE", conflicts_with = "name")]
+        token_file: Option<PathBuf>,
         #[command(flatten)]
         connect: Connect,
     },
@@ -91,6 +100,9 @@ pub(crate) enum CredentialCommand {
         name: CredentialName,
         #[command(flatten)]
         permissions: PermissionArgs,
+        /// Write the access token to this new file, privately, and print only its line
+        #[arg(long, value_name = "FILE", conflicts_with = "json")]
+        output: Option<PathBuf>,
         /// Print one JSON object instead
         #[arg(long)]
         json: bool,
@@ -100,25 +112,28 @@ pub(crate) enum CredentialCommand {
 #[derive(Args, Debug)]
 pub(crate) struct PermissionArgs {
     /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
-    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    #[arg(long, value_name = "PREFIX", value_parser = one_prefix)]
     read: Vec<String>,
     /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
     /// all)
-    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    #[arg(long, value_name = "PREFIX", value_parser = one_prefix)]
     write: Vec<String>,
     /// Allow reading exactly this name and group, such as one service (repeat for more)
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = one_name)]
     read_exact: Vec<Name>,
     /// Allow reading and writing exactly this name and group, such as one service (repeat for more)
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = one_name)]
     write_exact: Vec<Name>,
     /// Allow reading only the groups with this prefix, as an agent does (repeat for more; ''
     /// matches all)
-    #[arg(long, value_name = "PREFIX", value_parser = prefix)]
+    #[arg(long, value_name = "PREFIX", value_parser = one_prefix)]
     read_groups: Vec<String>,
     /// Allow reading all names, groups and leases, and the usage, as on-call staff need to
     #[arg(long)]
     inspect: bool,
+    /// Allow /metrics and /v1/cluster, as every credential does, for a new one that needs no more
+    #[arg(long)]
+    metrics: bool,
     /// Allow taking a backup, which has all cp data
     #[arg(long)]
     backup: bool,
@@ -136,11 +151,24 @@ impl From<PermissionArgs> for Permissions {
             write_exact,
             read_groups,
             inspect,
+            metrics: _,
             backup,
             admin,
         } = args;
         Self { read, write, read_exact, write_exact, read_groups, inspect, backup, admin }
     }
+}
+
+fn one_prefix(text: &str) -> Result<String, &'static str> {
+    if text.contains(',') {
+        return Err("this flag takes no list, so repeat it. For a key that has a comma, use \
+            `quorate credential import`");
+    }
+    prefix(text)
+}
+
+fn one_name(text: &str) -> Result<Name, String> {
+    one_prefix(text)?.parse::<Name>().map_err(|error| error.to_string())
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
@@ -154,9 +182,14 @@ fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
 
 pub(crate) fn run(command: CredentialCommand) -> anyhow::Result<Exit> {
     match command {
-        CredentialCommand::Create { name, permissions, ttl, connect } => {
+        CredentialCommand::Create { name, permissions, output, ttl, connect } => {
+            let token = NewAccessToken::new(output.as_deref())?;
+            let only_metrics = permissions.metrics;
+            let permissions = Permissions::from(permissions);
+            let is_given = only_metrics || permissions != Permissions::default();
             send(&connect, async |client| {
-                create(&client, &name, permissions.into(), ttl, connect.format()).await
+                let permissions = is_given.then_some(permissions);
+                create(&client, &name, permissions, ttl, token, connect.format()).await
             })
         }
         CredentialCommand::List { connect } => send(&connect, async |client| {
@@ -171,30 +204,36 @@ pub(crate) fn run(command: CredentialCommand) -> anyhow::Result<Exit> {
                 Ok(print_change(&change, &text, connect.format()))
             })
         }
-        CredentialCommand::Revoke { name, id, connect } => send(&connect, async |client| {
-            let change = client.call(Call::revoke_credential(&name, id.as_deref())).await?;
-            let tokens = plural(change.tokens.len() as u64, "access token");
-            let text = match &id {
-                Some(id) => format!("the access token {id} of {name} is revoked"),
-                None => format!("{name} is revoked, with {tokens}"),
-            };
-            Ok(print_change(&change, &text, connect.format()))
-        }),
-        CredentialCommand::Import { file, connect } => {
-            let invalid = |error| UsageError(format!("{}: {error}", file.display()));
-            match connect::read(&file)
-                .and_then(|text| CredentialsFile::parse(&text).map_err(invalid))
-            {
-                Ok(parsed) => {
-                    send(&connect, async |client| import(&client, parsed, connect.format()).await)
+        CredentialCommand::Revoke { name: Some(name), id, connect, .. } => {
+            send(&connect, async |client| {
+                revoke(&client, &name, id.as_deref(), connect.format()).await
+            })
+        }
+        CredentialCommand::Revoke { name: None, token_file, connect, .. } => {
+            match connect::read(&token_file.expect("one of the two is required")) {
+                Ok(text) => {
+                    let id = TokenHash::of(quorate_input::trim(&text).as_bytes()).id();
+                    send(&connect, async |client| revoke_id(&client, &id, connect.format()).await)
                 }
                 Err(error) => Ok(error.report()),
             }
         }
-        CredentialCommand::New { name, permissions, json } => {
-            Ok(print_line(&Rights::new(name, permissions.into()), json))
+        CredentialCommand::Import { file, connect } => match read_credentials(&file) {
+            Ok(parsed) => {
+                send(&connect, async |client| import(&client, parsed, connect.format()).await)
+            }
+            Err(error) => Ok(error.report()),
+        },
+        CredentialCommand::New { name, permissions, output, json } => {
+            print_line(&Rights::new(name, permissions.into()), output.as_deref(), json)
         }
     }
+}
+
+/// Reads a file of the kind that `--credentials` takes.
+pub(super) fn read_credentials(file: &Path) -> Result<CredentialsFile, UsageError> {
+    let invalid = |error| UsageError(format!("{}: {error}", file.display()));
+    CredentialsFile::parse(&connect::read(file)?).map_err(invalid)
 }
 
 /// Connects to the cluster, runs a request, and reports its failure.
@@ -207,51 +246,123 @@ fn send(
     }))
 }
 
+/// An access token that the cluster does not have yet.
+struct NewAccessToken {
+    secret: String,
+    /// The file of `--output`, and the draft that has the secret.
+    output: Option<(PathBuf, Draft)>,
+}
+
+impl NewAccessToken {
+    /// Writes the draft first, so that no access token is created that cannot be stored.
+    fn new(output: Option<&Path>) -> anyhow::Result<Self> {
+        let secret = generate_token();
+        let output = output.map(|file| {
+            let draft =
+                resolve(file).and_then(|it| Ok((it.clone(), Draft::of_line(&it, &secret)?)));
+            draft.with_context(|| format!("not applied: cannot write {}", file.display()))
+        });
+        Ok(Self { output: output.transpose()?, secret })
+    }
+}
+
 async fn create(
     client: &Client,
     name: &CredentialName,
-    permissions: Permissions,
+    permissions: Option<Permissions>,
     ttl: Option<Duration>,
+    NewAccessToken { secret, output }: NewAccessToken,
     format: Format,
 ) -> Result<Exit, Error> {
-    let token = generate_token();
-    let hash = TokenHash::of(token.as_bytes());
+    let hash = TokenHash::of(secret.as_bytes());
+    let id = hash.id();
     let tokens = vec![NewTokenBody {
         name: name.clone(),
-        permissions: (permissions != Permissions::default()).then_some(permissions),
+        permissions,
         sha256: Some(hash.to_hex()),
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
     }];
 
     let mut change = match client.call(Call::add_access_tokens(&AddTokensBody { tokens })).await {
         Ok(change) => change,
-        // This may be the cluster's only admin, whose token must not get lost.
+        // This may be the cluster's only admin, whose token must not get lost. It may also be
+        // invalid, and so must not replace one that works.
         Err(error @ Error::Unknown(_)) => {
-            match format {
-                Format::Text => println!("{token}"),
-                Format::Json => print_body(&json!({ "id": hash.id(), "token": token })),
+            let saved = output.and_then(|(file, draft)| {
+                let beside = file.with_added_extension(&id);
+                draft.create(&beside).ok().map(|()| beside)
+            });
+            match (saved, format) {
+                (Some(file), _) => eprintln!("The access token is in {}.", file.display()),
+                (None, Format::Text) => println!("{secret}"),
+                (None, Format::Json) => print_body(&json!({ "id": id, "token": secret })),
             }
-            eprintln!(
-                "This access token is valid if `quorate credential list` shows {}.",
-                hash.id()
-            );
+            eprintln!("This access token is valid if `quorate credential list` shows {id}.");
             return Err(error);
         }
         Err(error) => return Err(error),
     };
 
-    match format {
-        Format::Text => {
-            eprintln!("The access token {} of {name}, which is shown only once:", hash.id());
-            println!("{token}");
+    let mut exit = Exit::Yes;
+    match (output, format) {
+        (Some((file, draft)), _) => match (draft.replace(&file), format) {
+            (Ok(()), Format::Text) => {
+                println!("the access token {id} of {name} is in {}", file.display());
+            }
+            (Ok(()), Format::Json) => print_body(&change),
+            (Err(error), _) => {
+                eprintln!(
+                    "quorate: cannot write {}: {error}. Run `quorate credential revoke {name} \
+                     {id}`, and try again",
+                    file.display()
+                );
+                exit = Exit::OutputFailed;
+            }
+        },
+        (None, Format::Text) => {
+            eprintln!("The access token {id} of {name}, which is shown only once:");
+            println!("{secret}");
         }
-        Format::Json => {
-            change.tokens.iter_mut().for_each(|created| created.token = Some(token.clone()));
+        (None, Format::Json) => {
+            change.tokens.iter_mut().for_each(|created| created.token = Some(secret.clone()));
             print_body(&change);
         }
     }
     warn_about(&change.unconfirmed);
-    Ok(Exit::Yes)
+    Ok(exit)
+}
+
+async fn revoke(
+    client: &Client,
+    name: &CredentialName,
+    id: Option<&str>,
+    format: Format,
+) -> Result<Exit, Error> {
+    let change = client.call(Call::revoke_credential(name, id)).await?;
+    let tokens = plural(change.tokens.len() as u64, "access token");
+    let text = match id {
+        Some(id) => format!("the access token {id} of {name} is revoked"),
+        None => format!("{name} is revoked, with {tokens}"),
+    };
+    Ok(print_change(&change, &text, format))
+}
+
+/// Revokes an access token of any credential.
+async fn revoke_id(client: &Client, id: &str, format: Format) -> Result<Exit, Error> {
+    let list = client.call(Call::list_credentials()).await?;
+    let owner = list.credentials.iter().find(|it| it.tokens.iter().any(|token| token.id == id));
+    match owner.and_then(|credential| credential.name.parse().ok()) {
+        Some(name) => revoke(client, &name, Some(id), format).await,
+        None => {
+            let detail = format!(
+                "the cluster has no access token {id}, or no longer. If a server's --credentials \
+                 file has it, import that file first"
+            );
+            print_rejection(Code::NotFound, &detail, format);
+            warn_about(&list.unconfirmed);
+            Ok(Exit::No)
+        }
+    }
 }
 
 async fn import(client: &Client, file: CredentialsFile, format: Format) -> Result<Exit, Error> {
@@ -296,7 +407,7 @@ fn print_change(change: &CredentialChangeBody, text: &str, format: Format) -> Ex
         Format::Json => print_body(change),
     }
     warn_about(&change.unconfirmed);
-    if change.unconfirmed.is_empty() { Exit::Yes } else { Exit::No }
+    if change.unconfirmed.is_empty() { Exit::Yes } else { Exit::Unknown }
 }
 
 fn warn_about(unconfirmed: &[String]) {
@@ -371,7 +482,7 @@ fn describe(permissions: &Permissions) -> String {
 }
 
 /// Prints a new access token, and its line for a file.
-fn print_line(rights: &Rights, json: bool) -> Exit {
+fn print_line(rights: &Rights, output: Option<&Path>, json: bool) -> anyhow::Result<Exit> {
     if rights.permissions == Permissions::default() {
         eprintln!(
             "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
@@ -380,11 +491,18 @@ fn print_line(rights: &Rights, json: bool) -> Exit {
     }
 
     let created = create_credential(rights);
-    if json {
+    if let Some(output) = output {
+        let written =
+            resolve(output).and_then(|it| Draft::of_line(&it, &created.token)?.create(&it));
+        written.with_context(|| format!("cannot write {}", output.display()))?;
+        println!("{}", created.line);
+    } else if json {
         println!("{}", json!({ "token": created.token, "line": created.line }));
-        return Exit::Yes;
+    } else {
+        eprintln!(
+            "The access token, which is shown only once, and the line for a credentials file:"
+        );
+        println!("{}\n{}", created.token, created.line);
     }
-    eprintln!("The access token, which is shown only once, and the line for a credentials file:");
-    println!("{}\n{}", created.token, created.line);
-    Exit::Yes
+    Ok(Exit::Yes)
 }

@@ -11,13 +11,14 @@
 //! - [`differences`]: the settings in which servers differ
 //! - [`can_stop`]: the check that a server may be taken down
 //! - [`tenants`]: the usage of the registries, and revoking the leases of a credential
-//! - [`backup`]: backup and restore
+//! - [`backup`], [`backup_directory`], [`restore`]: backups, their retention, and a new cluster
 //! - [`provision`]: creates the certificates, secrets and settings of a cluster
 //! - [`credential`]: creates access tokens
 //! - [`completions`]: the completion scripts for shells
 
 pub mod agent;
 pub mod backup;
+mod backup_directory;
 pub mod can_stop;
 pub mod cluster;
 pub mod completions;
@@ -26,6 +27,7 @@ mod differences;
 pub mod health;
 pub mod process_limits;
 pub mod provision;
+pub mod restore;
 pub mod serve;
 mod status;
 pub mod survey;

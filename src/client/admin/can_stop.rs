@@ -73,7 +73,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if no endpoint responds, with the code `node_unknown` if there is no such server, and
-    /// with `forbidden` if the credential may write nothing.
+    /// with `forbidden` if the credential may neither write nor inspect.
     pub async fn can_stop(&self, server: Option<&str>) -> Result<StopVerdict, Error> {
         let first = self.call(Call::cluster()).await?;
         let has_credentials =
@@ -137,10 +137,12 @@ impl Client {
 
 /// Rejects a credential with which every voter would seem to fail its self-check.
 fn check_writer(rights: &CredentialBody) -> Result<(), String> {
-    if rights.write.is_empty() && rights.write_exact.is_empty() {
-        return Err("can-stop tests a write, so it needs a credential that may write something: \
-            `quorate credential create NAME --write-exact can-stop` creates one"
-            .to_owned());
+    if rights.write.is_empty() && rights.write_exact.is_empty() && !rights.inspect {
+        return Err(
+            "can-stop tests a write, so it needs a credential that may write something, or \
+            one from `quorate credential create NAME --inspect`"
+                .to_owned(),
+        );
     }
     Ok(())
 }

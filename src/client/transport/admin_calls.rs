@@ -3,8 +3,9 @@
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AddTokensBody, CredentialChangeBody, CredentialListBody, CredentialName, LeaderBody,
-    MemberBody, NodeId, Permissions, RemovedBody, SnapshotBody, TransferBody, UpgradeBody,
+    AddTokensBody, BackupReportBody, CredentialChangeBody, CredentialListBody, CredentialName,
+    LeaderBody, MemberBody, NodeId, Permissions, RemovedBody, SnapshotBody, TransferBody,
+    UpgradeBody,
 };
 use serde::Serialize;
 
@@ -37,6 +38,11 @@ impl<'a> Call<'a, (), ()> {
     pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
         let path = "/v1/cluster/transfer-leader?".to_owned();
         change(Target::AnyNode, Method::POST, path, Some(TransferBody { to }))
+    }
+
+    /// Reports that a backup has been stored, for the alert on backups that are too old.
+    pub fn report_backup() -> Call<'a, BackupReportBody, Cause> {
+        ask_node(Method::PUT, "/v1/cluster/backup?".to_owned(), NO_BODY)
     }
 
     /// Makes the responding server write its `cp` table to disk now.

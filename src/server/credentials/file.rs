@@ -62,11 +62,15 @@ pub struct NewCredential {
 /// Creates a credential with a random access token.
 pub fn create_credential(rights: &Rights) -> NewCredential {
     let token = generate_token();
-    let sha256 = TokenHash::of(token.as_bytes()).to_hex();
+    let line = credential_line(rights, TokenHash::of(token.as_bytes()));
+    NewCredential { token, line }
+}
 
+/// Returns the line for an access token with this hash.
+pub fn credential_line(rights: &Rights, hash: TokenHash) -> String {
     let Rights { name, permissions } = rights.clone();
-    let line = Line { name, sha256, permissions };
-    NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
+    let line = Line { name, sha256: hash.to_hex(), permissions };
+    serde_json::to_string(&line).expect("a credential is plain data")
 }
 
 impl CredentialsFile {

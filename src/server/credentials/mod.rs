@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use quorate_table::TOKEN_ID_LEN;
 use ring::rand::{SecureRandom, SystemRandom};
 
-pub use self::file::{CredentialsError, CredentialsFile, create_credential};
+pub use self::file::{CredentialsError, CredentialsFile, create_credential, credential_line};
 pub use self::plan::{CredentialChange, CredentialRejection, NewToken, plan};
 
 /// The prefix of every access token, which lets secret scanners recognise it.

@@ -35,7 +35,7 @@ pub enum CredentialChange {
 #[derive(Clone, Debug)]
 pub struct NewToken {
     pub name: CredentialName,
-    /// `None` stands for those of the existing credential, or else for no permission.
+    /// `None` stands for those of the credential, which must exist.
     pub permissions: Option<Permissions>,
     pub hash: TokenHash,
     pub ttl_ms: Option<u64>,
@@ -45,8 +45,9 @@ pub struct NewToken {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialRejection {
     #[error(
-        "the cluster has no {0}: see `quorate credential list`. To revoke a token of a \
-         --credentials file, import that file first, or delete its line on each server"
+        "the cluster has no {0}, or no longer: `quorate credential list` shows those that it has, \
+         and the servers that lack a change. To revoke a token of a --credentials file, import \
+         that file first, or delete its line on each server"
     )]
     Unknown(String),
     #[error("{0}")]
@@ -99,6 +100,14 @@ pub fn plan(
             plan.edit(CredentialEdit::Discard(*hash));
         }
     }
+
+    // A credential without tokens stays for the next rotation, unless its place is needed.
+    if check(&plan.next).is_err() {
+        let in_use = BTreeSet::from_iter(plan.next.tokens.values().map(|it| it.name.clone()));
+        for name in current.rights.keys().filter(|name| !in_use.contains(*name)) {
+            plan.edit(CredentialEdit::Forget(name.clone()));
+        }
+    }
     plan.edit(CredentialEdit::Generation(current.generation.saturating_add(1)));
     check(&plan.next).map_err(CredentialRejection::Conflict)?;
     Ok(plan)
@@ -135,9 +144,15 @@ impl CredentialPlan {
                 )));
             }
             (Some(_), _) => {}
-            (None, wanted) => {
-                let rights = Rights::new(name.clone(), wanted.unwrap_or_default());
-                self.edit(CredentialEdit::Define(Arc::new(rights)));
+            (None, Some(wanted)) => {
+                self.edit(CredentialEdit::Define(Arc::new(Rights::new(name.clone(), wanted))));
+            }
+            // A rotation with a misspelled name would hand out a token that allows nothing.
+            (None, None) => {
+                return Err(CredentialRejection::Conflict(format!(
+                    "there is no credential {name}: check `quorate credential list`, or give a new \
+                     one its permissions, such as --write PREFIX or --metrics"
+                )));
             }
         }
 
@@ -344,6 +359,22 @@ mod tests {
             run(&mut state, revoke("job", None), 0).unwrap();
         }
         assert_eq!(state.revoked.len(), HASHES_MAX / 2);
+    }
+
+    #[test]
+    fn a_rotation_with_a_misspelled_name_is_rejected() {
+        let rotation = NewToken { permissions: None, ..token("amdin", "b", None) };
+        let error = run(&mut with_admin(), CredentialChange::Add(vec![rotation]), 0).unwrap_err();
+        assert!(error.contains("there is no credential amdin"), "{error}");
+    }
+
+    #[test]
+    fn credentials_whose_tokens_have_expired_make_room() {
+        let mut state = with_admin();
+        let many = (1..TOKENS_MAX).map(|n| token(&format!("job-{n}"), &n.to_string(), Some(1)));
+        run(&mut state, CredentialChange::Add(many.collect()), 0).unwrap();
+        run(&mut state, add("team", "t", None), 1).unwrap();
+        assert_eq!(state.rights.len(), 2);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, Method, Response};
-use quorate_api::Code;
+use quorate_api::{Code, CredentialName};
 
 use super::request_error::RequestError;
 use crate::service::{Principal, Service, TokenError};
@@ -51,7 +51,7 @@ pub(super) enum AuthError {
     Missing,
     /// The header is malformed, or its access token is unknown.
     Invalid,
-    Expired,
+    Expired(Option<CredentialName>),
     /// The server's credentials are out of date, for this reason.
     Unavailable(&'static str),
 }
@@ -61,7 +61,7 @@ impl AuthError {
     pub fn of(error: TokenError, headers: &HeaderMap) -> Self {
         match error {
             TokenError::Unknown => bearer_token(headers).err().unwrap_or(Self::Invalid),
-            TokenError::Expired => Self::Expired,
+            TokenError::Expired(name) => Self::Expired(name),
             TokenError::Unavailable(reason) => Self::Unavailable(reason),
         }
     }
@@ -74,7 +74,7 @@ impl AuthError {
                 "Bearer error=\"invalid_token\"",
                 "that access token is unknown here, has expired or was revoked",
             ),
-            Self::Expired => (
+            Self::Expired(_) => (
                 "Bearer error=\"invalid_token\"",
                 "that access token has expired; `quorate credential create` makes a new one",
             ),

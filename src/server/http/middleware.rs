@@ -153,8 +153,13 @@ impl Endpoint {
                 return Ok((Principal::unknown(), Permit::new(&self.context.limits, None)));
             }
             Err(error) => {
-                if !matches!(error, AuthError::Unavailable(_)) {
-                    service.rejected_clients().add(&Principal::unknown().at(address));
+                let rejected = service.rejected_clients();
+                match &error {
+                    AuthError::Unavailable(_) => {}
+                    AuthError::Expired(name) => rejected.add_expired(name.clone(), address),
+                    AuthError::Missing | AuthError::Invalid => {
+                        rejected.add(&Principal::unknown().at(address));
+                    }
                 }
                 return Err(Box::new(error.respond(method)));
             }

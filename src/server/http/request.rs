@@ -321,7 +321,13 @@ impl HttpRequest {
         let Ok(collected) = timeout_at(deadline, collect_body(body, self.permit())).await else {
             return Err(RequestError::body_late());
         };
-        let whole = collected?;
+        let mut whole = collected?;
+        if let Some(text) = quorate_input::without_mark(&whole) {
+            if text.len() > BODY_LEN_MAX {
+                return Err(too_large());
+            }
+            whole = text.into();
+        }
 
         // A client could delay its body until after its access token has been revoked.
         if self.service().is_revoked(self.caller()) {

@@ -23,7 +23,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::registry::Registry;
-use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState, TableLimit};
+use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState, TableLimit, UnixMillis};
 use quorate_process::STDERR;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -41,6 +41,10 @@ pub struct Scrape {
     pub meter: Meter,
     pub requests: Arc<RequestCounts>,
     pub load: HttpLoad,
+    /// The number of changes of the cluster's credentials that are in effect at this node.
+    pub credentials_generation: u64,
+    /// The ids of the access tokens that are in use although they expire soon, and their expiries.
+    pub expiring_tokens: Vec<(String, UnixMillis)>,
 }
 
 /// The resources that HTTP clients have taken, and their limits.
@@ -68,6 +72,7 @@ impl Collector for Scrape {
         let page = &mut Page(encoder);
 
         self.write_cluster(page)?;
+        self.write_deadlines(page)?;
         write_overview(page, &self.status.release, self.status.quorum)?;
         self.write_leadership(page)?;
         self.write_replication(page)?;
@@ -108,7 +113,31 @@ impl Scrape {
             "quorate_credentials_info",
             "A digest of --credentials, which should be the same on all servers",
         )
-        .gauges(credentials)
+        .gauges(credentials)?;
+        page.metric(
+            "quorate_credentials_generation",
+            "The changes of the cluster's credentials that are in effect at this server",
+        )
+        .gauges([([cluster_id], self.credentials_generation)])
+    }
+
+    /// Writes what an operator has to renew in time.
+    fn write_deadlines(&self, page: &mut Page) -> fmt::Result {
+        let cluster_id = ("cluster_id", self.status.cluster.as_str());
+        let stored_at = self.meter.backup_stored_at.get();
+        page.metric(
+            "quorate_backup_timestamp_seconds",
+            "When a client last reported to this process that it has stored a backup",
+        )
+        .gauges((stored_at > 0).then_some(([cluster_id], stored_at)))?;
+
+        let expiries = self.expiring_tokens.iter();
+        page.metric(
+            "quorate_access_token_expiry_timestamp_seconds",
+            "When an access token expires that was used in its last 14 days, and in the last \
+             quarter of its lifetime",
+        )
+        .gauges(expiries.map(|(id, at)| ([("id", id.as_str())], at.0 / 1_000)))
     }
 
     /// Writes who leads `cp`, and how stable that leadership is.

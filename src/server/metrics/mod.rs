@@ -64,9 +64,10 @@ pub struct Meter {
     /// The new Raft leaders that this node has seen.
     pub leader_changes: Counter,
 
-    // These three are in seconds since 1970, or 0 if the event has not happened yet.
+    // These four are in seconds since 1970, or 0 if the event has not happened yet.
     pub leader_changed_at: Gauge,
     pub snapshot_taken_at: Gauge,
+    pub backup_stored_at: Gauge,
     pub started_at: Gauge,
 
     /// The time at which the first certificate of a file expires, in seconds since 1970.

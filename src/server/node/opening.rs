@@ -24,6 +24,8 @@ use crate::http::{ApiSlot, HttpApi};
 /// The interval at which a waiting node updates its reason.
 const REASON_PERIOD: Duration = Duration::from_millis(250);
 const WAITING: &str = "this server needs a quorum to catch up with the cluster's credentials";
+const DISK_FULL: &str =
+    "this server's disk is full, so it cannot catch up with the cluster's credentials: make room";
 
 /// An API that is complete, and the place where clients will find it.
 pub(super) struct Opening {
@@ -45,7 +47,8 @@ impl Opening {
             loop {
                 let reason =
                     view.suspension().or_else(|| view.rejected()).or_else(|| view.joining());
-                unready_reason.send_replace(reason.unwrap_or_else(|| WAITING.to_owned()));
+                let otherwise = if view.cp.get().is_some() { WAITING } else { DISK_FULL };
+                unready_reason.send_replace(reason.unwrap_or_else(|| otherwise.to_owned()));
                 sleep(REASON_PERIOD).await;
             }
         };

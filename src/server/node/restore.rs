@@ -23,17 +23,19 @@
 use std::fs::{File, TryLockError};
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
-use quorate_api::{LeaseStatus, NodeId, Page, Query, QueryResult};
-use quorate_table::Table;
+use quorate_api::{LeaseStatus, NodeId, Page, Query, QueryResult, UnixMillis};
+use quorate_table::{ClusterCredentials, CredentialEdit, Events, LogCommand, Table};
 
 use super::directory::{IDENTITY_FILE, RESTORE_MARK, RESTORED, SURVIVOR_COPY};
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
 use crate::cluster::ClusterMember;
+use crate::credentials::{CredentialChange, CredentialRejection, CredentialsFile, NewToken, plan};
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{READABLE_VERSION_MIN, Versions};
@@ -65,11 +67,15 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
-    /// The leases that have names and the longest TTLs, longest first, each with its first entries.
-    /// Their holders may keep working for that long after the old cluster has stopped.
+    /// The leases with names or permits that have the longest TTLs, longest first, each with its
+    /// first entries.
     pub longest_leases: Vec<LeaseStatus>,
+    /// The time for which a holder may keep working after the old cluster has stopped.
+    pub longest_ttl_ms: u64,
     /// The number of access tokens that the source has.
     pub access_tokens: usize,
+    /// The number of those that the restore has added.
+    pub imported_tokens: usize,
 }
 
 /// The header of a backup that this release can restore, and the numbers of items in its table.
@@ -79,6 +85,7 @@ pub struct VerifiedBackup {
     pub names: u64,
     pub members: u64,
     pub leases: u64,
+    pub credentials: Arc<ClusterCredentials>,
 }
 
 /// Reads a backup with the same checks as a restore, and writes nothing.
@@ -89,6 +96,7 @@ pub fn verify_backup(file: &Path) -> Result<VerifiedBackup, BackupError> {
         names: table.names_len(),
         members: table.members_len(),
         leases: table.leases_len(),
+        credentials: table.credentials().clone(),
     })
 }
 
@@ -121,6 +129,8 @@ pub enum RestoreError {
          is greater than that revision and than every fencing token issued since"
     )]
     ClockBehind { revision: u64 },
+    #[error("cannot add the access tokens of --import: {0}")]
+    Import(#[from] CredentialRejection),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -155,6 +165,7 @@ impl RestoreError {
 /// - `peer` is the address at which other nodes will dial the node.
 /// - `revision_above` is the operator's upper bound for the old cluster's revisions. It is used if
 ///   it is greater than the time in microseconds (protocol C11).
+/// - `imported` has the access tokens to add to those of the source.
 /// - `wait_for_holders` is called when the data is written. No node can start before it returns.
 pub fn restore<'a>(
     source: Source<'a>,
@@ -162,13 +173,22 @@ pub fn restore<'a>(
     name: Option<String>,
     peer: &'a str,
     revision_above: Option<u64>,
+    imported: &'a CredentialsFile,
     wait_for_holders: &'a (dyn Fn(&Restored) + Sync),
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // An async fn would be compiled again in each crate that awaits it, unlike a boxed future.
     Box::pin(async move {
         let target = RestoreTarget::lock(dir)?;
-        let restored =
-            write_new_cluster(source, &target, name, peer, revision_above, wait_for_holders).await;
+        let restored = write_new_cluster(
+            source,
+            &target,
+            name,
+            peer,
+            revision_above,
+            imported,
+            wait_for_holders,
+        )
+        .await;
 
         // The first error is the one to report. If the cleanup fails too, no node will start from
         // what remains.
@@ -299,6 +319,7 @@ async fn write_new_cluster(
     name: Option<String>,
     peer: &str,
     revision_above: Option<u64>,
+    imported: &CredentialsFile,
     wait_for_holders: &(dyn Fn(&Restored) + Sync),
 ) -> Result<Restored, RestoreError> {
     let dir = target.dir;
@@ -316,6 +337,9 @@ async fn write_new_cluster(
 
     let longest_leases = longest_leases(&table);
     let access_tokens = table.credentials().tokens.len();
+    let held_ttl_ms = longest_leases.first().map_or(0, |lease| lease.info.ttl_ms);
+    let longest_ttl_ms = held_ttl_ms.max(table.recent_holds().longest_ttl_ms());
+    let imported_tokens = import(&mut table, imported)?;
 
     let cluster = format!("{:016x}", rand::random::<u64>());
     let member = first_member(name.or(old.name), peer);
@@ -327,7 +351,9 @@ async fn write_new_cluster(
         from: (old.cluster, old_revision),
         revision,
         longest_leases,
+        longest_ttl_ms,
         access_tokens,
+        imported_tokens,
     };
     wait_for_holders(&restored);
 
@@ -337,6 +363,24 @@ async fn write_new_cluster(
     Ok(restored)
 }
 
+/// Adds access tokens to a table, unless it has or has revoked them. Returns how many are new.
+fn import(table: &mut Table, file: &CredentialsFile) -> Result<usize, CredentialRejection> {
+    let tokens = file.tokens.iter().map(|(hash, rights)| NewToken {
+        name: rights.name.clone(),
+        permissions: Some(rights.permissions.clone()),
+        hash: *hash,
+        ttl_ms: None,
+    });
+    let change = CredentialChange::Add(tokens.collect());
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = UnixMillis(now_ms as u64);
+
+    let edits = plan(table.credentials(), &CredentialsFile::default(), change, now)?.edits;
+    let issued = edits.iter().filter(|edit| matches!(edit, CredentialEdit::Issue(..))).count();
+    table.apply_log_command(&LogCommand::Credentials(edits), &mut Events::default());
+    Ok(issued)
+}
+
 /// Returns the only member of the new cluster, with a new disk id.
 fn first_member(name: Option<String>, peer: &str) -> ClusterMember {
     let port = peer.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
@@ -344,7 +388,7 @@ fn first_member(name: Option<String>, peer: &str) -> ClusterMember {
     ClusterMember { name, disk: rand::random(), stays_learner: false, ..ClusterMember::new(peer) }
 }
 
-/// Returns the leases that have names and the longest TTLs, each with its first entries.
+/// Returns the longest leases that have names or permits, each with its first entries.
 fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     let mut statuses = Vec::new();
     for lease in table.longest_leases(LISTED_LEASES) {

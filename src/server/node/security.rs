@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use quorate_input::{Text, number};
 
 use super::reload::{FileReloader, Validation};
@@ -53,6 +53,11 @@ pub struct SecurityArgs {
     /// Require access tokens, and accept those in this file at this server, besides the cluster's
     #[arg(long, env = "QUORATE_CREDENTIALS", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
+    /// Let a server without --initial-credentials or --credentials start, and serve everybody
+    /// unless its cluster has credentials. In the image, the default is false
+    #[arg(long, env = "QUORATE_ALLOW_ANONYMOUS", value_name = "BOOL", default_value_t = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
+    pub allow_anonymous: bool,
     /// This server's certificate for other servers, with its chain (PEM); its DNS name must be
     /// NAME.quorate, where NAME is the value of --name
     #[arg(long, env = "QUORATE_PEER_CERT", value_name = "FILE")]
@@ -129,6 +134,15 @@ impl TryFrom<SecurityArgs> for Security {
     fn try_from(args: SecurityArgs) -> Result<Self, String> {
         let http_tls = args.http_tls_files()?;
         let peers = args.peer_files()?;
+        if !args.allow_anonymous && args.credentials.is_none() && args.initial_credentials.is_none()
+        {
+            return Err(
+                "anybody who reaches this server could read and change all its data: pass \
+                --initial-credentials FILE (see `quorate provision`) or, on a trusted network, \
+                --allow-anonymous"
+                    .to_owned(),
+            );
+        }
 
         Ok(Self {
             http_tls,

@@ -203,18 +203,25 @@ pub struct RejectedClients {
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RejectedClient {
     address: Option<IpAddr>,
-    /// `None` if the client presented no valid access token.
+    /// `None` if the client presented no known access token.
     credential: Option<String>,
+    has_expired: bool,
 }
 
 impl RejectedClients {
     /// Counts a rejected request for the next summary.
     pub fn add(&self, caller: &Principal) {
-        let client = RejectedClient {
-            address: caller.address(),
-            credential: caller.name().map(String::from),
-        };
+        let credential = caller.name().map(String::from);
+        self.count(RejectedClient { address: caller.address(), credential, has_expired: false });
+    }
 
+    /// Counts a request with an expired access token of this credential.
+    pub fn add_expired(&self, credential: Option<CredentialName>, address: Option<IpAddr>) {
+        let credential = credential.map(String::from);
+        self.count(RejectedClient { address, credential, has_expired: true });
+    }
+
+    fn count(&self, client: RejectedClient) {
         // Once the summary is full, further clients are counted together.
         let mut counts = self.counts.lock().expect("no panic while held");
         let has_room = counts.len() < CLIENTS_MAX || counts.contains_key(&client);
@@ -238,10 +245,11 @@ impl RejectedClients {
     /// Logs the rejections since the last summary.
     pub fn log(&self) {
         let counts = std::mem::take(&mut *self.counts.lock().expect("no panic while held"));
-        for (RejectedClient { address, credential }, calls) in counts {
+        for (RejectedClient { address, credential, has_expired }, calls) in counts {
             let reason = match (address, &credential) {
                 (None, None) => "rejected requests from other clients",
                 (_, None) => "rejected requests without a valid access token",
+                (_, Some(_)) if has_expired => "rejected requests with an expired access token",
                 (_, Some(_)) => "rejected requests that the credential does not allow",
             };
             tracing::warn!(

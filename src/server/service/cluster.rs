@@ -7,7 +7,7 @@
 //! | the reasons why this node is not ready         | everybody, even without a credential   |
 //! | the status, the injected faults, probes        | any valid credential                   |
 //! | reading or acknowledging a conflict record     | readers or writers of its name         |
-//! | the self-check                                 | clients that may write something       |
+//! | the self-check                                 | clients that may write or inspect      |
 //! | backups                                        | its own permission, with an audit line |
 //! | membership, snapshots, setting faults          | admins, with a line in the audit log   |
 //!
@@ -30,8 +30,13 @@ use crate::registry::{CommandFailure, CommandOptions};
 
 /// Maximum number of conflict records that a node keeps.
 const RECORDS_MAX: usize = 100_000;
-/// Completes "this credential may not" when a self-check is forbidden.
-const SELF_CHECK: &str = "test whether a server can write";
+/// Rejects a client that may not request a self-check, which costs a log entry.
+fn check_may_test(caller: &Principal) -> Result<(), Forbidden> {
+    if caller.may_inspect() {
+        return Ok(());
+    }
+    caller.check_writer("test whether a server can write")
+}
 
 /// A `GET` that this node passes on to another member for a client.
 pub struct RelayedRequest {
@@ -93,7 +98,7 @@ impl Service {
         caller: &Principal,
         deadline: Instant,
     ) -> Result<Result<SelfCheckBody, FailureReason>, Forbidden> {
-        caller.check_writer(SELF_CHECK)?;
+        check_may_test(caller)?;
 
         let check = timeout_at(deadline, self.backends.cluster.check_self()).await;
         Ok(check.unwrap_or(Err(FailureReason::Timeout)))
@@ -108,7 +113,7 @@ impl Service {
     ) -> Result<Result<RelayedBody, FailureReason>, Forbidden> {
         caller.check_known()?;
         if path.starts_with("/v1/cluster/self-check") {
-            caller.check_writer(SELF_CHECK)?;
+            check_may_test(caller)?;
         }
 
         // The other member keeps working even if the client disconnects or has a short deadline. A
@@ -204,6 +209,13 @@ impl Service {
         let result = self.uphold(caller, Mode::Cp).and(result);
         audited.end(if result.is_ok() { "begun" } else { "not applied" });
         Ok(result)
+    }
+
+    /// Records that the client has stored a backup.
+    pub fn report_backup(&self, caller: &Principal) -> Result<(), Forbidden> {
+        caller.check_backup()?;
+        self.meter().backup_stored_at.set(crate::metrics::now());
+        Ok(())
     }
 
     /// Returns the conflict records after `after` that the client may read. Returns at least

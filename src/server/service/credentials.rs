@@ -32,6 +32,10 @@ use crate::trust::Trusted;
 const DIGEST_LEN: usize = 4;
 /// The longest time for which a stream misses a jump of the clock past its token's expiry.
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(10);
+/// The longest time before its expiry in which an access token that is in use is reported.
+const EXPIRY_WARNING_MS_MAX: u64 = 14 * 24 * 60 * 60 * 1_000;
+/// Maximum number of such access tokens in the metrics.
+const EXPIRING_TOKENS_MAX: usize = 100;
 
 const PAUSED: &str = "this server was paused, and is checking its credentials with the others";
 
@@ -48,6 +52,10 @@ pub struct Credentials {
     /// A lookup's timing reveals only the beginning of a hash, from which no token can be derived.
     tokens: BTreeMap<TokenHash, Principal>,
     usages: BTreeMap<CredentialName, Arc<Usage>>,
+    /// The generation of the cluster's credentials.
+    pub generation: u64,
+    /// For each access token with an expiry, the time by which it should have been replaced.
+    renewals_due: Vec<(TokenHash, UnixMillis)>,
     /// False if every client may do everything.
     pub are_required: bool,
     /// The reason why the server cannot judge access tokens now, except those in `unchanged`.
@@ -69,7 +77,8 @@ pub struct Credentials {
 #[derive(Debug, PartialEq, Eq)]
 pub enum TokenError {
     Unknown,
-    Expired,
+    /// It was an access token of this credential.
+    Expired(Option<CredentialName>),
     /// The server cannot judge the access token now, for this reason.
     Unavailable(&'static str),
 }
@@ -86,6 +95,8 @@ impl Credentials {
         Self {
             tokens: BTreeMap::new(),
             usages: BTreeMap::new(),
+            generation: 0,
+            renewals_due: Vec::new(),
             are_required: false,
             unavailable: None,
             unchanged: BTreeSet::new(),
@@ -131,10 +142,19 @@ impl Credentials {
         }));
         let writers = tokens.values().filter(|caller| caller.is_writer()).map(Principal::name);
 
+        // A program that replaces its short-lived tokens in time must not raise alerts.
+        let renewals_due = cluster.tokens.iter().filter_map(|(hash, token)| {
+            let expires_ms = token.expires_at?.0;
+            let last_quarter_ms = expires_ms.saturating_sub(token.created_at.0) / 4;
+            Some((*hash, UnixMillis(expires_ms - last_quarter_ms.min(EXPIRY_WARNING_MS_MAX))))
+        });
+
         Self {
             writers: BTreeSet::from_iter(writers).len(),
             tokens,
             usages,
+            generation: cluster.generation,
+            renewals_due: renewals_due.collect(),
             are_required: cluster.generation != 0 || !files.is_empty(),
             unavailable: None,
             unchanged: BTreeSet::new(),
@@ -208,7 +228,7 @@ impl Credentials {
 
         let caller = hash.and_then(|hash| self.tokens.get(hash)).ok_or(TokenError::Unknown)?;
         if caller.expires_at().is_some_and(|at| at <= now) {
-            return Err(TokenError::Expired);
+            return Err(TokenError::Expired(caller.name()));
         }
         Ok(caller)
     }
@@ -217,6 +237,19 @@ impl Credentials {
     pub fn last_uses(&self) -> impl Iterator<Item = (TokenHash, UnixMillis)> {
         let now = self.now();
         self.tokens.iter().filter_map(move |(hash, caller)| Some((*hash, caller.last_use(now)?)))
+    }
+
+    /// Returns the ids and expiries of the access tokens that were used after they should have been
+    /// replaced. Those that expire last are left out if there are too many.
+    pub fn expiring_in_use(&self) -> Vec<(String, UnixMillis)> {
+        let now = self.now();
+        let mut expiring = Vec::from_iter(self.renewals_due.iter().filter_map(|(hash, due_at)| {
+            let caller = self.tokens.get(hash)?;
+            (caller.last_use(now)? >= *due_at).then_some((hash.id(), caller.expires_at()?))
+        }));
+        expiring.sort_by_key(|(_, expires_at)| *expires_at);
+        expiring.truncate(EXPIRING_TOKENS_MAX);
+        expiring
     }
 
     pub fn was_paused(&self) -> bool {

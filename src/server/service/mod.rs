@@ -113,6 +113,10 @@ impl Service {
         self.credentials.load().authenticate(token)
     }
 
+    pub fn credentials(&self) -> Arc<Credentials> {
+        Arc::clone(&self.credentials.load())
+    }
+
     pub fn requires_tokens(&self) -> bool {
         self.credentials.load().are_required
     }

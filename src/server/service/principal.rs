@@ -22,7 +22,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_api::{Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis, write};
+use quorate_api::{
+    Action, CredentialBody, CredentialName, Name, Permissions, Query, UnixMillis, write,
+};
 use quorate_table::{Admission, Rights, TokenHash};
 
 use crate::limits::{Tenant, Usage};

@@ -290,12 +290,16 @@ impl Table {
         self.leases.oldest_first().map(|lease| lease.facts(self.ticks))
     }
 
-    /// Returns the ids of the live leases that have names and the longest TTLs, longest first.
+    /// Returns the ids of the live leases with names or permits that have the longest TTLs, longest
+    /// first.
     pub fn longest_leases(&self, count: usize) -> Vec<LeaseId> {
-        let has_name = |lease: &LeaseFacts| {
-            self.leases.keys(lease.number, None).any(|key| matches!(key, Key::Name(_)))
+        let holds = |lease: &LeaseFacts| {
+            self.leases.keys(lease.number, None).any(|key| match key {
+                Key::Name(_) => true,
+                Key::Member(group, _) => super::semaphore_of(&group).is_some(),
+            })
         };
-        let mut leases = self.leases().filter(has_name).collect::<Vec<_>>();
+        let mut leases = self.leases().filter(holds).collect::<Vec<_>>();
         leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
         leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
     }

@@ -27,6 +27,7 @@
 //! - [`values`]: writes of data that need no read before them
 //! - [`guards`]: writes that are applied as a whole, or not at all
 //! - [`history`]: who has held a name, and why that ended
+//! - [`recent_holds`]: how long a restore waits for holders
 //! - [`charges`], [`growth`]: how much memory each credential uses, and a write can add
 //! - [`queries`]: read-only queries
 //! - [`description`]: the holders, waiters and history of a name together
@@ -46,6 +47,7 @@ mod names;
 mod packed;
 mod queries;
 mod queues;
+mod recent_holds;
 mod rows;
 mod sections;
 mod semaphores;
@@ -83,6 +85,7 @@ pub use leases::{Key, Lease, LeaseEnd, LeaseFacts};
 pub use lingering::is_linger_timer;
 pub use queries::QueryScope;
 pub use queues::{Turn, Waiter};
+pub use recent_holds::RecentHolds;
 pub use sections::{RemovedNodes, Row, Section, SnapshotContent, TableBuilder};
 pub use semaphores::{Place, Places, Standing, limit_of, queue_of, semaphore_of};
 
@@ -117,6 +120,7 @@ pub struct Table {
     revision: u64,
     /// The number of [ticks](LogCommand::Tick). They add no revision.
     ticks: u64,
+    recent_holds: RecentHolds,
     names: SharingMap<Name, (Owner, Grant)>,
     groups: Groups,
     leases: Leases,
@@ -387,6 +391,9 @@ impl Table {
 
                 (None, _) => self.apply_with_options(command, write.by.as_ref(), events),
             };
+            if events.change_sets.len() > change_sets_before {
+                self.record_hold(command);
+            }
             if let Some(origin) = origin {
                 self.record_ends(change_sets_before, &origin, events);
             }
@@ -594,7 +601,9 @@ impl Table {
 
         self.check_consistency()?;
 
-        if self.leases.oldest_first().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
+        if self.leases.oldest_first().any(|lease| lease.ttl_ms > TTL_MS_MAX)
+            || self.recent_holds.longest_ttl_ms() > TTL_MS_MAX
+        {
             return Err("a lease exceeds the maximum TTL");
         }
         Ok(())

@@ -126,7 +126,12 @@ impl Table {
     pub fn rebuilt(&self, revision: u64, change: impl FnMut(Row) -> Option<Row>) -> Self {
         let rows = Section::ALL.into_iter().flat_map(|section| self.rows(section));
         let credentials = ClusterCredentials::clone(&self.credentials);
-        let mut copy = TableBuilder { credentials, ticks: self.ticks, ..TableBuilder::default() };
+        let mut copy = TableBuilder {
+            credentials,
+            ticks: self.ticks,
+            recent_holds: self.recent_holds,
+            ..TableBuilder::default()
+        };
         for row in rows.filter_map(change) {
             copy.push(row).expect("the rows are in order");
         }
@@ -155,6 +160,7 @@ pub struct TableBuilder {
     lingering_len: u64,
     pub credentials: ClusterCredentials,
     pub ticks: u64,
+    pub recent_holds: super::RecentHolds,
 }
 
 impl TableBuilder {
@@ -216,6 +222,7 @@ impl TableBuilder {
         let table = Table {
             revision,
             ticks: self.ticks,
+            recent_holds: self.recent_holds,
             names: self.names.finish(),
             groups: Groups { members: self.members.finish(), sizes: self.group_sizes.finish() },
             queues: Queues::new(self.waiters.finish(), &leases),

@@ -50,6 +50,8 @@ class Lifecycle(unittest.TestCase):
             text = re.sub(rf"({key}(=|: ))[^}}\n]*", rf"\g<1>{value}", text)
         file.write_text(text)
         kubectl("apply", "--kustomize", self.manifests)
+        # The test starts a backup itself, at a time that it knows.
+        kubectl("patch", "cronjob/quorate-backup", "--patch", json.dumps({"spec": {"suspend": True}}))
 
     def cluster(self, *command):
         return kubectl(*IN_POD, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
@@ -230,9 +232,12 @@ class Lifecycle(unittest.TestCase):
 
         self.step("a backup")
         backed_up = set(load.acknowledged["cp"])
-        command = ["kubectl", *IN_POD, "backup", "--credential-file", "/dev/stdin"]
-        (backup := self.dir / "table.backup").write_bytes(subprocess.check_output(command, input=self.token.encode()))
-        run(PROGRAM, "backup", "--verify", backup)
+        kubectl("create", "job", "--from", "cronjob/quorate-backup", "scheduled")
+        kubectl("wait", "--for", "condition=complete", "job/scheduled", "--timeout", "120s")
+        kubectl("delete", "job/scheduled")
+        (download,) = re.findall(r"To download one,\*\* run `(.*?)`", (ROOT / "docs/operations/kubernetes.md").read_text())
+        download = f"{self.admin_function}\n{download}"
+        self.with_secrets(download)
 
         self.step("all pods are deleted at the same time")
         kubectl("delete", "pods", *PODS)
@@ -247,6 +252,7 @@ class Lifecycle(unittest.TestCase):
             until(f"{pod} logs how to recover", lambda: "quorate restore" in kubectl("logs", pod))
         time.sleep(15)
         self.assertNotIn("1/1", kubectl("get", "pods", *PODS))
+        self.with_secrets(f"({download}) || true; quorate backup --verify table.backup")
 
         self.step("recovery from the surviving volume")
         kubectl("scale", "statefulset/quorate", "--replicas", 0)
@@ -260,15 +266,17 @@ class Lifecycle(unittest.TestCase):
         self.wait_for_voters(3)
         load.check_written("cp")
 
-        self.step("everything is lost, and the backup is restored")
-        kubectl("delete", "statefulset/quorate")
-        kubectl("delete", "persistentvolumeclaims", "--all")
-        self.apply(QUORATE_CLUSTER_ID=cluster, QUORATE_DATA="/data/1")
-        until("the first pod logs how to recover", lambda: "quorate restore" in kubectl("logs", "quorate-1"))
-        (recipe,) = documented_commands("kubernetes.md", "Restoring a backup")
-        restored = re.search(r"of the new cluster (\w+)", run("bash", "-euc", recipe, cwd=self.dir))[1]
-        self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
-        self.wait_for_voters(3)
-        load.acknowledged["cp"] = backed_up
-        load.check_written("cp")
+        scheduled, upload = documented_commands("kubernetes.md", "Restoring a backup")
+        downloaded = re.sub(r"kubectl patch .*\n.*\n", lambda _: upload, scheduled)
+        for source, recipe in {"scheduled": scheduled, "downloaded": downloaded}.items():
+            self.step(f"everything is lost, and the {source} backup is restored")
+            kubectl("delete", "statefulset/quorate")
+            kubectl("delete", "persistentvolumeclaims", *PODS)
+            self.apply(QUORATE_CLUSTER_ID=cluster, QUORATE_DATA="/data/1")
+            until("the first pod logs how to recover", lambda: "quorate restore" in kubectl("logs", "quorate-1"))
+            restored = re.search(r"of the new cluster (\w+)", run("bash", "-euc", recipe, cwd=self.dir))[1]
+            self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")
+            self.wait_for_voters(3)
+            load.acknowledged["cp"] = backed_up
+            load.check_written("cp")
         self.step("done")

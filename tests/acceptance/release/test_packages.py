@@ -85,7 +85,8 @@ class Packages(unittest.TestCase):
     def test_the_image_serves_without_root_and_resolves_names(self):
         image = run("docker", "load", "--input", release_file("*-image.tar")).split()[-1]
         named = ["--network", "none", "--add-host", "registry:127.0.0.1"]
-        container = run("docker", "run", "--detach", "--read-only", *named, image).strip()
+        self.assertIn("--allow-anonymous", run("docker", "run", "--rm", *named, image, check=False))
+        container = run("docker", "run", "--detach", "--read-only", *named, image, "serve", "--allow-anonymous").strip()
         self.addCleanup(run, "docker", "rm", "--force", "--volumes", container)
         self.assertIn("65532", run("docker", "top", container, "-o", "uid,pid"))
         register = ["/quorate", "register", "a", "--owner", "b", "--endpoints", "http://registry:7401"]

@@ -41,6 +41,7 @@ class Machine:
         # Docker would let every user listen on ports below 1024.
         place += ["--sysctl", "net.ipv4.ip_unprivileged_port_start=1024"]
         volumes = ["--volume", "/var/lib/quorate", "--volume", f"{shared}:/operator"]
+        volumes += ["--volume", f"{shared}/backups:/var/backups/quorate"]
         self.id = run("docker", "create", *CONTAINER.split(), *place, *volumes, image, "sh", "-ec", BOOT).split()[-1]
 
     def boot(self):
@@ -110,7 +111,7 @@ class Package(unittest.TestCase):
 
         # No later machine or restore may bring the first access token back, whose hash stays in `secrets`.
         cls.db1.shell("cp admin.token revoked.token")
-        cls.db1.shell("secrets/admin credential create admin > admin.token; cp admin.token secrets")
+        cls.db1.shell("secrets/admin credential create admin --output admin.token; cp admin.token secrets")
         cls.revoke_oldest_admin_token()
         cls.db1.shell("secrets/admin credential create team --write team/ --read-exact kept > team.token")
 
@@ -183,11 +184,17 @@ class Package(unittest.TestCase):
             machine.shell(self.install)
 
         # The old cluster and its directory are needed again after this test.
-        self.db1.shell("mkdir drill; cp -a secrets drill; secrets/admin credential create nightly --backup > nightly.token")
-        self.db1.quorate("backup drill/table.backup", token="nightly.token")
+        # Nobody takes the backup by hand, but the schedule is cut short.
+        self.db1.shell("mkdir drill; cp -a secrets drill; rm -f backups/*; systemctl restart quorate-backup.timer")
+        until("a backup is taken", lambda: self.db1.shell("quorate backup --verify backups"))
+        self.db1.shell("cp -a backups drill/table.backup")
+        self.assertIn("forbidden", self.db1.quorate("whereis kept", token="secrets/backup.token", check=False))
+
+        # The backup lacks the admin's current access token.
+        self.db1.shell("secrets/admin credential create admin --output drill/secrets/admin.token")
         for machine in self.machines:
             machine.shell("systemctl stop quorate")
-        first.shell("cd drill; " + provision)
+        self.assertIn("another admin's access token", first.shell("cd drill; " + provision))
 
         # Not even an empty server in the first machine's place makes the others bootstrap.
         for machine, start in zip(others, starts[1:]):
@@ -207,6 +214,7 @@ class Package(unittest.TestCase):
             self.assert_has_current_tokens(machine)
         until("the admin sees the cluster", lambda: first.shell("cd drill; " + look))
         others[0].quorate("register team/after --owner me", token="team.token")
+        first.shell("systemctl start quorate-backup")
 
         # A repeated restore must not serve beside the cluster that it has created before.
         first.shell("systemctl stop quorate; rm -r /etc/quorate/cluster.key /var/lib/quorate/*; drill/secrets/db1/install --wait 0s")
@@ -217,6 +225,11 @@ class Package(unittest.TestCase):
             machine.shell("systemctl stop quorate")
         for machine in self.machines:
             machine.shell("systemctl start --no-block quorate")
+
+        # The drill has left the admin a second access token.
+        self.check_cluster()
+        listed = json.loads(self.db1.quorate("credential list --json"))["credentials"]
+        self.db1.shell(f"secrets/admin credential revoke admin {listed[0]['tokens'][-1]['id']}")
 
     def test_a_backup_without_access_tokens_gets_the_first_admin(self):
         db5 = self.new_machine(5, self.addCleanup)

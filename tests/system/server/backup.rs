@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
+use test_support::nodes::{Nodes, free_port, http, listing, quorate, quorate_path, stderr};
 use test_support::stream::Stream;
 use test_support::{skipped, temporary};
 
@@ -102,6 +102,33 @@ fn a_restored_cluster_has_the_backups_content_and_fencing_tokens_never_decrease(
     let joined = anew.join(0, &[]);
     anew.wait_ready(joined);
     assert_eq!(names(anew.http_port(joined)).as_array().unwrap().len(), 22);
+}
+
+#[test]
+fn c11_a_restore_from_a_directory_waits_for_a_lock_that_was_released_before_the_backup() {
+    let mut nodes = Nodes::start(1, &[]);
+    let endpoints = format!("--endpoints=127.0.0.1:{}", nodes.http_port(0));
+    assert!(quorate(&["lock", "job", "--ttl", "3m", &endpoints, "--", "true"]).status.success());
+
+    let dir = temporary();
+    take(&nodes, 0, dir.path());
+    let backups = listing(dir.path());
+    assert!(backups.len() == 1 && backups[0].0.extension().unwrap() == "backup", "{backups:?}");
+
+    // An outage costs no backup.
+    nodes.kill(0);
+    let path = dir.path().to_str().unwrap();
+    assert!(!quorate(&["backup", path, &endpoints]).status.success());
+    assert_eq!(listing(dir.path()), backups);
+
+    let mut command = Command::new(quorate_path());
+    command.args(["restore", path, "--data"]).arg(nodes.data(1)).stdout(Stdio::piped());
+    let mut restoring = command.spawn().unwrap();
+    let mut lines = BufReader::new(restoring.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let waiting = lines.find(|line| line.starts_with("waiting")).unwrap();
+    restoring.kill().unwrap();
+    restoring.wait().unwrap();
+    assert!(waiting.starts_with("waiting 180 s"), "{waiting}");
 }
 
 /// Waits until the old cluster sees the node as down, although another node has its address.

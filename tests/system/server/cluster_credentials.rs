@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
@@ -199,6 +200,7 @@ fn an_access_token_works_everywhere_when_it_is_created_and_nowhere_when_it_is_re
         ("credential revoke admin", 1, "must have an admin"),
         ("credential revoke nobody", 1, "has no credential nobody"),
         ("credential create team --admin", 1, "other permissions"),
+        ("credential create taem", 1, "there is no credential taem"),
         (&format!("credential revoke {new}"), 64, "this is an access token"),
         (&format!("credential revoke team {new}"), 64, "has 12 digits"),
         (&format!("lease revoke-all {new}"), 64, "this is an access token"),
@@ -241,7 +243,7 @@ fn a_revoked_access_token_is_rejected_after_downtime_on_a_new_server_and_despite
     let valid = cluster.create("team");
     let revoking = cluster.run(&format!("credential revoke team {}", id(&leaked)));
     assert!(stderr(&revoking).contains("not confirmed by node-3"), "{revoking:?}");
-    assert_eq!(revoking.status.code(), Some(1));
+    assert_eq!(revoking.status.code(), Some(2));
 
     cluster.nodes.restart(2);
     cluster.expect_safe_start(2, &valid, &leaked);
@@ -287,13 +289,13 @@ fn a_server_that_misses_changes_serves_only_the_unchanged_access_tokens() {
     cluster.nodes.restart(2);
     cluster.expect_safe_start(2, &leaked, "unknown");
 
-    assert_eq!(cluster.run("credential revoke team").status.code(), Some(1));
+    assert_eq!(cluster.run("credential revoke team").status.code(), Some(2));
     until("the server has noticed", || cluster.status(2, &leaked, AP) == 503);
     assert_eq!(cluster.status(2, "", "GET /readyz?mode=ap"), 503);
     until("the others are served", || cluster.status(2, &narrowed, AP) == 200);
 
     // The server follows further changes, but grants nothing on the word of a peer.
-    let added = String::from_utf8(cluster.run("credential create late").stdout).unwrap();
+    let added = String::from_utf8(cluster.run("credential create late --metrics").stdout).unwrap();
     cluster.run("credential update other --read other/");
     until("the old permissions are withdrawn", || cluster.status(2, &narrowed, AP) == 503);
     until("the admin is served", || cluster.status(2, &cluster.admin, AP) == 200);
@@ -365,7 +367,7 @@ fn the_first_credential_closes_all_servers_and_needs_all_of_them_and_a_closed_pe
     cluster.nodes.restart(2);
     cluster.nodes.wait_ready(2);
     until("the rule is named", || {
-        stderr(&cluster.run("credential create team")).contains("an admin")
+        stderr(&cluster.run("credential create team --metrics")).contains("an admin")
     });
 
     let watch = cluster.open_watch(1, "none");
@@ -425,6 +427,38 @@ fn neither_a_backup_nor_a_look_at_a_lease_needs_an_admin_and_a_restore_has_the_t
 }
 
 #[test]
+fn a_file_gets_a_new_access_token_only_once_the_cluster_has_it() {
+    let mut cluster = Secured::with_initial_admin(unstarted(1));
+    let file = cluster.nodes.dir.path().join("token");
+    let token = || fs::read_to_string(&file).unwrap().trim().to_owned();
+    let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
+
+    assert!(!cluster.create("team --inspect --output token").contains("quorate_"));
+    let first = token();
+    assert_eq!((mode(), cluster.status(0, &first, AP)), (0o600, 200));
+    assert!(!stderr(&cluster.run_as(&first, "cluster can-stop")).contains("forbidden"));
+
+    // A service's group keeps its access, and a leaked access token is revoked by its value.
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+    cluster.create("team --output token");
+    let second = token();
+    stdout(&cluster.run(&format!("credential revoke --token-file {}", id(&first))));
+    assert_eq!([&first, &second].map(|it| cluster.status(0, it, AP)), [401, 200]);
+    assert_eq!(mode(), 0o640);
+
+    assert_eq!(cluster.run("credential create team --output missing/token").status.code(), Some(3));
+    assert_eq!(cluster.list()["credentials"][1]["tokens"].as_array().unwrap().len(), 1);
+
+    assert!(!cluster.run("credential create taem --output token").status.success());
+    assert!(!cluster.run("credential new team --output token").status.success());
+    cluster.nodes.kill(0);
+    assert!(
+        !cluster.run("credential create team --output token --timeout-ms 200").status.success()
+    );
+    assert_eq!(token(), second);
+}
+
+#[test]
 fn a_cluster_takes_ten_thousand_access_tokens_and_no_more() {
     let cluster = Secured::with_initial_admin(unstarted(1));
     let made = Vec::from_iter((1..10_000).map(|number| line(&format!("team-{number}"), false)));
@@ -433,9 +467,9 @@ fn a_cluster_takes_ten_thousand_access_tokens_and_no_more() {
 
     assert!(stdout(&cluster.run("credential import many")).contains("9999 access tokens"));
     assert_eq!(cluster.status(0, &made[9_998].0, AP), 200);
-    assert!(stderr(&cluster.run("credential create more")).contains("at most 10000"));
+    assert!(stderr(&cluster.run("credential create more --metrics")).contains("at most 10000"));
     stdout(&cluster.run("credential revoke team-1"));
-    cluster.create("more");
+    cluster.create("more --metrics");
 }
 
 #[test]
@@ -456,7 +490,7 @@ fn a_server_that_resumes_does_not_accept_a_token_that_was_revoked_during_its_pau
     let mut over_http =
         cluster.send(0, &cluster.admin, "DELETE /v1/credentials/other", "").unwrap();
     let waited = std::thread::scope(|scope| {
-        scope.spawn(|| assert_eq!(cluster.run("credential revoke team").status.code(), Some(1)));
+        scope.spawn(|| assert_eq!(cluster.run("credential revoke team").status.code(), Some(2)));
         assert_eq!(read_status(&mut over_http), 200);
         assert!(began.elapsed() >= Duration::from_secs(3), "the default timeout ends the wait");
         began.elapsed()

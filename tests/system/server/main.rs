@@ -4,6 +4,7 @@ mod acquire;
 mod addresses;
 mod agent;
 #[cfg(target_os = "linux")]
+mod alerts;
 mod as_if_alone;
 mod backup;
 #[cfg(target_os = "linux")]

@@ -42,7 +42,8 @@ if [ -n "$former_cluster" ]; then
     echo "$former_cluster" >/var/lib/quorate-cluster/id
 
     if "$restores"; then
-        quorate restore table.backup --data "$data" --name @NAME@ --peer '@PEER@' "$@"
+        quorate restore table.backup --data "$data" --name @NAME@ --peer '@PEER@' \
+            --import initial-credentials "$@"
         echo "You need neither of those commands, because each machine's script starts its server."
     fi
     chown -R quorate:quorate "$data/" /var/lib/quorate-cluster
@@ -58,6 +59,10 @@ printf '\n%s\n%s\n%s\n' "$begin" "$(cat quorate.env)" "$end" >>/etc/quorate.env
 
 # The cluster key comes last, so that an interrupted script can be repeated.
 install -d -m 2750 -g quorate /etc/quorate
+if [ -e backup.token ]; then
+    install -m 640 -g quorate -t /etc/quorate backup.token
+    systemctl enable --now quorate-backup.timer
+fi
 install -m 640 -g quorate -t /etc/quorate ca.crt node.crt node.key initial-credentials cluster.key
 
 # The first server cannot become ready before the others have started.

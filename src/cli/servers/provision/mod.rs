@@ -3,6 +3,7 @@
 //! - this file: decides which files a run writes
 //! - [`machine`]: a machine's address, certificate names and settings
 //! - [`authority`]: the certificate authority (CA)
+//! - [`access_tokens`]: those of the admin and of the scheduled backups
 //! - [`files`]: writes the files
 //! - `install.sh`, `admin.sh`: the scripts among those files
 //!
@@ -13,6 +14,7 @@
 //! The cluster keeps its own credentials. Only a server that may have to create the cluster gets
 //! the first admin, because that access token may have been revoked by the time of a later run.
 
+mod access_tokens;
 mod authority;
 mod files;
 mod machine;
@@ -23,18 +25,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_api::{Permissions, SERVERS_MAX};
-use quorate_server::{Rights, create_credential, node_name, verify_backup};
+use quorate_api::SERVERS_MAX;
+use quorate_server::{
+    ClusterCredentials, CredentialsFile, VerifiedBackup, node_name, verify_backup,
+};
 
+use self::access_tokens::{AccessTokens, BACKUP_FILE};
 use self::authority::Authority;
 use self::files::Files;
 use self::machine::{Machine, Origin};
+use super::backup_directory;
+use super::credential::read_credentials;
 use crate::cli::Exit;
 use crate::cli::connect::{UsageError, read};
 
 /// The file that lists the machines of all runs, with a line `NAME=HOST` for each.
 const SERVERS: &str = "servers";
-/// The file with the first admin's line, for `quorate serve --initial-credentials`.
+/// The file with the lines of the first access tokens, for `quorate serve --initial-credentials`.
 const INITIAL_CREDENTIALS: &str = "initial-credentials";
 /// The content of that file for a server that only joins.
 const NO_CREDENTIALS: &str = "# This server gets the credentials from its cluster.\n";
@@ -52,16 +59,20 @@ pub(crate) struct ProvisionArgs {
     dir: PathBuf,
     /// Each server's node name, and the IP address or host name at which clients and other servers
     /// reach it, such as db1=10.0.0.1
-    #[arg(value_name = "NAME=HOST", required_unless_present = "kubernetes")]
+    #[arg(value_name = "NAME=HOST", required_unless_present_any = ["kubernetes", "renew"])]
     machines: Vec<Machine>,
     /// The id that `quorate cluster` shows. A later run for a running cluster needs it, so that its
     /// machines never bootstrap a second cluster
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     cluster_id: Option<String>,
-    /// Make these machines a new cluster with the data of this backup, in place of all earlier
-    /// machines. The first one restores the backup, and the others join it
+    /// Make these machines a new cluster with the data of this backup, or of the newest one in this
+    /// directory, in place of all earlier machines. The first one restores the backup, and the
+    /// others join it. The cluster also gets the access tokens in DIR
     #[arg(long, value_name = "FILE", conflicts_with = "cluster_id")]
     restore: Option<PathBuf>,
+    /// Only write a new certificate for each machine of the earlier runs
+    #[arg(long, conflicts_with_all = ["machines", "cluster_id", "restore", "kubernetes"])]
+    renew: bool,
     /// Instead of directories for machines, write DIR/pods, with the files of the Secret that
     /// deploy/kubernetes needs in this namespace
     #[arg(
@@ -85,17 +96,19 @@ struct Secrets {
     cluster_key: String,
     /// The content of [`INITIAL_CREDENTIALS`], for a server that may create the cluster.
     initial_credentials: String,
+    tokens: AccessTokens,
 }
 
 pub(crate) fn run(args: &ProvisionArgs) -> anyhow::Result<Exit> {
     let is_first_run = is_missing_or_empty(&args.dir);
-    let files = match plan(args, is_first_run) {
-        Ok(files) => files,
+    let (files, notes) = match plan(args, is_first_run) {
+        Ok(planned) => planned,
         Err(error) => return Ok(error.report()),
     };
 
     files.write(&args.dir, is_first_run)?;
     print_summary(args, is_first_run);
+    notes.iter().for_each(|note| println!("{note}"));
     Ok(Exit::Yes)
 }
 
@@ -106,8 +119,8 @@ fn is_missing_or_empty(dir: &Path) -> bool {
     }
 }
 
-/// Checks all input, and returns the files to write.
-fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
+/// Checks all input, and returns the files to write, and notes for the operator.
+fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<(Files, Vec<String>), UsageError> {
     if let Some(text) = args.dir.to_str()
         && text.parse::<Machine>().is_ok()
     {
@@ -118,19 +131,51 @@ fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
     }
 
     let mut files = Files::default();
-    let secrets =
+    let mut notes = Vec::new();
+    let mut secrets =
         if is_first_run { create_secrets(args, &mut files)? } else { read_secrets(args)? };
+
+    if args.renew {
+        for machine in read_servers(args)? {
+            secrets.add_certificate(
+                &mut files,
+                &machine.name,
+                "node",
+                machine.certificate_names(),
+            )?;
+        }
+        return Ok((files, notes));
+    }
+    if secrets.tokens.backup.is_none() && args.restore.is_none() {
+        let dir = args.dir.display();
+        notes.push(format!(
+            "These servers take no backups. Run `quorate credential create scheduled-backups \
+             --backup --output {dir}/{BACKUP_FILE}` as an admin, and repeat this command."
+        ));
+    }
 
     if let Some(namespace) = &args.kubernetes {
         secrets.add_to(&mut files, PODS, "tls", pod_names(namespace))?;
         files.add(format!("{PODS}/{INITIAL_CREDENTIALS}"), secrets.initial_credentials);
-        return Ok(files);
+        return Ok((files, notes));
     }
 
     let (origin, earlier) = match (&args.restore, &args.cluster_id) {
         (Some(backup), _) => {
-            files.add_copy(format!("{}/table.backup", args.machines[0].name), backup);
-            (Origin::Restore(check_backup(backup)?), Vec::new())
+            let backup = backup_directory::choose(backup)?;
+            let VerifiedBackup { head, credentials, .. } = check_backup(&backup)?;
+            files.add_copy(format!("{}/table.backup", args.machines[0].name), &backup);
+            notes.push(format!("The backup is {}.", backup.display()));
+
+            secrets.prepare_restore(&args.dir, &credentials, &mut files)?;
+            notes.extend(secrets.tokens.other_admins(&credentials).iter().map(|token| {
+                format!(
+                    "The backup has another admin's access token. Unless you still trust it, run \
+                     `{}/admin credential revoke {token}` after the restore.",
+                    args.dir.display()
+                )
+            }));
+            (Origin::Restore(head.cluster), Vec::new())
         }
         (None, Some(id)) => (Origin::Join(id.clone()), read_servers(args)?),
         (None, None) if is_first_run => (Origin::Bootstrap, Vec::new()),
@@ -138,8 +183,8 @@ fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
         (None, None) => {
             return Err(UsageError(format!(
                 "{} already has the secrets of a cluster: add --cluster-id with the id that \
-                 `quorate cluster` shows, or --restore with a backup of a lost cluster. For a new \
-                 cluster, pass a new directory",
+                 `quorate cluster` shows, or --restore with a backup of a lost cluster. For new \
+                 certificates, pass only --renew, and for a new cluster a new directory",
                 args.dir.display()
             )));
         }
@@ -162,16 +207,15 @@ fn plan(args: &ProvisionArgs, is_first_run: bool) -> Result<Files, UsageError> {
         let credentials = if may_create { &secrets.initial_credentials } else { NO_CREDENTIALS };
         files.add(format!("{name}/{INITIAL_CREDENTIALS}"), credentials);
     }
-    Ok(files)
+    Ok((files, notes))
 }
 
-/// Checks a backup, and returns the id of its cluster.
-fn check_backup(file: &Path) -> Result<String, UsageError> {
+fn check_backup(file: &Path) -> Result<VerifiedBackup, UsageError> {
     let verified = verify_backup(file).map_err(|error| error.to_string())?;
 
     // The file is read a second time, which a pipe does not allow. The id becomes part of a script.
     match parse_cluster_id(&verified.head.cluster) {
-        Ok(cluster) if file.is_file() => Ok(cluster),
+        Ok(_) if file.is_file() => Ok(verified),
         Ok(_) => Err("--restore needs a regular file: save the backup first".into()),
         Err(_) => Err("the backup's cluster id is malformed: pass another backup".into()),
     }
@@ -179,10 +223,10 @@ fn check_backup(file: &Path) -> Result<String, UsageError> {
 
 /// Creates the secrets of a new cluster, and adds them to `files`.
 fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, UsageError> {
-    if args.cluster_id.is_some() {
+    if args.cluster_id.is_some() || args.renew {
         return Err(UsageError(format!(
             "{} has no secrets, and an existing cluster would reject new ones: pass the directory \
-             of the first run or, for a new cluster, leave --cluster-id out",
+             of the first run or, for a new cluster, only its machines",
             args.dir.display()
         )));
     }
@@ -202,15 +246,12 @@ fn create_secrets(args: &ProvisionArgs, files: &mut Files) -> Result<Secrets, Us
     let cluster_key = format!("{}\n", digits.concat());
     files.add("cluster.key", cluster_key.clone());
 
-    let admin = create_credential(&Rights::new(
-        "admin".parse()?,
-        Permissions { admin: true, ..Permissions::default() },
-    ));
-    let initial_credentials = format!("{}\n", admin.line);
-    files.add("admin.token", format!("{}\n", admin.token));
+    let tokens = AccessTokens::create(files);
+    let initial_credentials =
+        tokens.lines(&args.dir, &ClusterCredentials::default(), CredentialsFile::default())?;
     files.add(INITIAL_CREDENTIALS, initial_credentials.clone());
 
-    Ok(Secrets { authority, cluster_key, initial_credentials })
+    Ok(Secrets { authority, cluster_key, initial_credentials, tokens })
 }
 
 /// Reads the secrets of an earlier run. A missing one is never created again, because the servers
@@ -222,11 +263,11 @@ fn read_secrets(args: &ProvisionArgs) -> Result<Secrets, UsageError> {
     let cluster_key = read(&dir.join("cluster.key")).map_err(|UsageError(reason)| {
         format!("{reason}: pass a new directory, or one that this command has created")
     })?;
-    let initial_credentials = match (has_unimported_credentials(dir), &args.restore) {
-        (false, _) => read(&dir.join(INITIAL_CREDENTIALS))?,
-        (true, Some(_)) => read(&dir.join(UNIMPORTED_CREDENTIALS))?,
-        // The running servers may have revoked some of those access tokens.
-        (true, None) => NO_CREDENTIALS.to_owned(),
+    // The running servers may have revoked some of the unimported access tokens.
+    let initial_credentials = if has_unimported_credentials(dir) {
+        NO_CREDENTIALS.to_owned()
+    } else {
+        read(&dir.join(INITIAL_CREDENTIALS))?
     };
 
     if args.ca_cert.is_some() {
@@ -235,7 +276,7 @@ fn read_secrets(args: &ProvisionArgs) -> Result<Secrets, UsageError> {
     let ca_key = args.ca_key.clone().unwrap_or_else(|| dir.join("ca.key"));
     let authority = Authority::read(&dir.join("ca.crt"), &ca_key)?;
 
-    Ok(Secrets { authority, cluster_key, initial_credentials })
+    Ok(Secrets { authority, cluster_key, initial_credentials, tokens: AccessTokens::read(dir)? })
 }
 
 fn has_unimported_credentials(dir: &Path) -> bool {
@@ -288,9 +329,41 @@ fn merge_servers(
 }
 
 impl Secrets {
-    /// Adds a server's secrets to `files`, below `dir`. They include a new certificate for `names`,
-    /// as `STEM.crt` and `STEM.key`.
+    /// Makes the initial credentials those that a restore adds to the backup's own.
+    fn prepare_restore(
+        &mut self,
+        dir: &Path,
+        in_backup: &ClusterCredentials,
+        files: &mut Files,
+    ) -> Result<(), UsageError> {
+        let unimported = if in_backup.generation == 0 && has_unimported_credentials(dir) {
+            read_credentials(&dir.join(UNIMPORTED_CREDENTIALS))?
+        } else {
+            CredentialsFile::default()
+        };
+        self.tokens.add_missing(files);
+        self.initial_credentials = self.tokens.lines(dir, in_backup, unimported)?;
+        Ok(())
+    }
+
+    /// Adds a server's secrets to `files`, below `dir`, with a new certificate for `names`.
     fn add_to(
+        &self,
+        files: &mut Files,
+        dir: &str,
+        stem: &str,
+        names: Vec<String>,
+    ) -> Result<(), UsageError> {
+        files.add(format!("{dir}/ca.crt"), self.authority.roots_pem());
+        files.add(format!("{dir}/cluster.key"), self.cluster_key.clone());
+        if let Some(token) = &self.tokens.backup {
+            files.add(format!("{dir}/{BACKUP_FILE}"), format!("{token}\n"));
+        }
+        self.add_certificate(files, dir, stem, names)
+    }
+
+    /// Adds a new certificate for `names`, as `STEM.crt` and `STEM.key` below `dir`.
+    fn add_certificate(
         &self,
         files: &mut Files,
         dir: &str,
@@ -300,8 +373,6 @@ impl Secrets {
         let issued = self.authority.issue(dir, names)?;
         files.add(format!("{dir}/{stem}.crt"), self.authority.chain_pem(&issued.cert));
         files.add(format!("{dir}/{stem}.key"), issued.signing_key.serialize_pem());
-        files.add(format!("{dir}/ca.crt"), self.authority.roots_pem());
-        files.add(format!("{dir}/cluster.key"), self.cluster_key.clone());
         Ok(())
     }
 }
@@ -332,6 +403,9 @@ fn print_summary(args: &ProvisionArgs, is_first_run: bool) {
     if args.kubernetes.is_some() {
         println!("wrote {}, for the Secret quorate", args.dir.join(PODS).display());
     }
+    if args.renew {
+        println!("wrote node.crt and node.key for each machine: install them in its /etc/quorate");
+    }
     for Machine { name, host } in &args.machines {
         println!("wrote {}, for {host}", args.dir.join(name).display());
     }
@@ -355,7 +429,6 @@ fn print_summary(args: &ProvisionArgs, is_first_run: bool) {
 fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
     let dir = args.dir.display();
     if args.cluster_id.is_some() {
-        println!("To renew a certificate, install only node.crt and node.key in /etc/quorate.");
         println!(
             "To add a server, copy its directory to it, and run the script `install` there as \
              root. If you have rotated the cluster key, first copy the current one to \
@@ -368,14 +441,12 @@ fn print_next_steps(args: &ProvisionArgs, is_first_run: bool) {
         let first = &args.machines[0].name;
         println!("{first} will restore the backup. First stop all servers of the old cluster.");
         if is_first_run {
-            println!(
-                "The CA is new, so clients need {dir}/ca.crt. If the backup has access tokens, \
-                 only those are valid: put an admin's into {dir}/admin.token."
-            );
+            println!("The CA is new, so clients need {dir}/ca.crt.");
         }
     }
     if args.machines.len() < TOLERANT_SERVERS_MIN {
         println!("With fewer than {TOLERANT_SERVERS_MIN} servers, cp stops if any of them fails.");
     }
     println!("Copy each directory to its machine, and run its script `install` there as root.");
+    println!("Mount storage that outlives the machines at /var/backups/quorate, for the backups.");
 }

@@ -6,6 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
+use quorate_api::UnixMillis;
+use quorate_server::{ClusterCredentials, CredentialsFile, TokenHash};
+use quorate_table::IssuedToken;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, DnValue, GeneralSubtree, IsCa,
     KeyPair, NameConstraints, date_time_ymd,
@@ -16,6 +19,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
+use super::access_tokens::AccessTokens;
 use super::{NO_CREDENTIALS, ProvisionArgs, is_missing_or_empty, plan};
 
 const FIRST_RUN: &str = "@/out db1=10.0.0.1 db2=db2.example.com db3=fd00::3";
@@ -50,7 +54,7 @@ impl Scratch {
     fn provision(&self, line: &str) {
         let args = self.parse(line).unwrap();
         let is_first_run = is_missing_or_empty(&args.dir);
-        plan(&args, is_first_run).unwrap().write(&args.dir, is_first_run).unwrap();
+        plan(&args, is_first_run).unwrap().0.write(&args.dir, is_first_run).unwrap();
     }
 
     fn assert_rejects(&self, line: &str, expected: &str) {
@@ -136,6 +140,45 @@ fn a_later_run_changes_only_its_machines_and_the_list_of_servers() {
 }
 
 #[test]
+fn a_renewal_needs_no_cluster_id_and_changes_only_the_certificates() {
+    let scratch = Scratch::new();
+    scratch.assert_rejects("@/out --renew", "has no secrets");
+    scratch.provision(FIRST_RUN);
+    let before = private_files(&scratch.path("out"));
+
+    scratch.provision("@/out --renew");
+    for (file, content) in private_files(&scratch.path("out")) {
+        assert_eq!(content != before[&file], file.file_stem().unwrap() == "node", "{file:?}");
+    }
+}
+
+#[test]
+fn a_restore_gets_the_directorys_access_tokens_unless_the_backup_has_revoked_them() {
+    let scratch = Scratch::new();
+    scratch.provision(FIRST_RUN);
+    let dir = scratch.path("out");
+    let tokens = AccessTokens::read(&dir).unwrap();
+    let lines =
+        |backup: &ClusterCredentials| tokens.lines(&dir, backup, CredentialsFile::default());
+    let own = TokenHash::of(scratch.text("out/admin.token").trim().as_bytes());
+
+    // The backup has only an earlier access token of the admin.
+    let initial = CredentialsFile::parse(&scratch.text("out/initial-credentials")).unwrap();
+    let rights = initial.tokens[&own].clone();
+    let earlier = TokenHash::of(b"earlier");
+    let issued =
+        IssuedToken { name: rights.name.clone(), created_at: UnixMillis(0), expires_at: None };
+    let mut backup = ClusterCredentials { generation: 1, ..ClusterCredentials::default() };
+    backup.rights.insert(rights.name.clone(), rights);
+    backup.tokens.insert(earlier, issued);
+    assert!(lines(&backup).unwrap().contains(&own.to_hex()));
+    assert_eq!(tokens.other_admins(&backup), [format!("admin {}", earlier.id())]);
+
+    backup.revoked.insert(own);
+    assert!(lines(&backup).unwrap_err().0.contains("admin.token was revoked before the backup"));
+}
+
+#[test]
 fn the_credentials_file_of_an_earlier_release_is_not_copied() {
     let scratch = Scratch::new();
     scratch.provision(FIRST_RUN);
@@ -156,7 +199,7 @@ fn the_pods_share_a_certificate_that_can_be_renewed() {
     scratch.provision("@/out --kubernetes shop");
 
     assert_ne!(scratch.text("out/pods/tls.crt"), first);
-    assert_eq!(private_files(&scratch.path("out/pods")).len(), 5);
+    assert_eq!(private_files(&scratch.path("out/pods")).len(), 6);
     assert!(scratch.text("out/pods/initial-credentials").contains(r#""admin":true"#));
     for name in ["quorate-15.quorate", "quorate-cp", "quorate-2.quorate.shop.svc", "localhost"] {
         assert!(scratch.has_name("out/pods/tls.crt", name), "{name}");
@@ -271,6 +314,6 @@ fn a_failure_to_write_changes_no_file() {
     let before = private_files(&scratch.path("out"));
 
     let args = scratch.parse("@/out db1=10.0.0.1 db4=10.0.0.4 --cluster-id abc").unwrap();
-    assert!(plan(&args, false).unwrap().write(&args.dir, false).is_err());
+    assert!(plan(&args, false).unwrap().0.write(&args.dir, false).is_err());
     assert_eq!(private_files(&scratch.path("out")), before);
 }

@@ -147,7 +147,10 @@ async fn metrics(request: HttpRequest) -> HandlerResult {
         streams_max: context.state.max_streams,
     };
 
+    let credentials = request.service().credentials();
     let scrape = Scrape {
+        credentials_generation: credentials.generation,
+        expiring_tokens: credentials.expiring_in_use(),
         status: request.service().status(request.caller())?,
         meter: request.service().meter().clone(),
         requests: context.requests.clone(),

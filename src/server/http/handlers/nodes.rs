@@ -5,7 +5,7 @@
 //! ways: the change succeeds, the cluster rejects it with a reason (for example, too few voters
 //! would remain reachable), or it fails, possibly with an unknown outcome.
 //!
-//! The other two routes concern the `cp` table. A snapshot stays on this node's disk so that its
+//! The other routes concern the `cp` table. A snapshot stays on this node's disk so that its
 //! log can be compacted, whereas a backup is streamed to the client.
 
 use std::convert::Infallible;
@@ -15,8 +15,8 @@ use axum::http::Response;
 use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Code, FailureOutcome, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
-    UpgradeBody, header,
+    BackupReportBody, Code, FailureOutcome, LeaderBody, MemberBody, NodeId, RemovedBody,
+    SnapshotBody, TransferBody, UpgradeBody, header,
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
@@ -52,6 +52,7 @@ pub fn routes() -> Vec<Route> {
         transfer_route(),
         snapshot_route(),
         backup_route(),
+        report_backup_route(),
     ]
 }
 
@@ -212,6 +213,20 @@ async fn backup(request: HttpRequest) -> HandlerResult {
     headers.insert(CONTENT_LENGTH, HeaderValue::from(len));
     headers.insert(HeaderName::from_static(header::REVISION), HeaderValue::from(revision));
     Ok(response)
+}
+
+fn report_backup_route() -> Route {
+    Route::put("/v1/cluster/backup", report_backup)
+        .named("cluster", "report_backup", "Reports that a backup has been stored.")
+        .description("This sets the server's metric `quorate_backup_timestamp_seconds`.")
+        .params(&[TIMEOUT])
+        .json_response::<BackupReportBody>(200, "The server has recorded the time.")
+}
+
+async fn report_backup(request: HttpRequest) -> HandlerResult {
+    request.check_params()?;
+    request.service().report_backup(request.caller())?;
+    Ok(ok_json(&BackupReportBody { node: request.context().state.node }))
 }
 
 /// Applies the membership change that `parse` reads from the request body.

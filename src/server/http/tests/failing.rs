@@ -36,10 +36,11 @@ use crate::registry::{
 use crate::service::Backends;
 
 /// Routes that make no fallible call to a registry, to messaging or to the cluster.
-const CANNOT_FAIL: [(&str, &str); 9] = [
+const CANNOT_FAIL: [(&str, &str); 10] = [
     ("GET", "/livez"),
     ("GET", "/metrics"),
     ("GET", "/v1/cluster"),
+    ("PUT", "/v1/cluster/backup"),
     ("GET", "/v1/credential"),
     ("GET", "/v1/faults"),
     ("PUT", "/v1/faults"),

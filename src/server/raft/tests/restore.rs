@@ -33,7 +33,9 @@ async fn c11_leases_are_restored_from_a_backup() {
     let file = dir.path().join("backup");
     let data = dir.path().join("data");
     write(&file, table);
-    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None, &|_| {}).await.unwrap();
+    restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None, &Default::default(), &|_| {})
+        .await
+        .unwrap();
 
     // A restore puts the table into the snapshot of the new data directory.
     let store =
@@ -137,8 +139,10 @@ async fn c11_a_backup_from_the_future_is_restored_only_with_a_given_revision() {
     draft.write(&mut |piece| written.write_all(&piece)).unwrap();
 
     let data = dir.path().join("data");
-    let attempt =
-        |above| restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above, &|_| {});
+    let no_tokens = Default::default();
+    let attempt = |above| {
+        restore(Source::Backup(&file), &data, None, "127.0.0.1:1", above, &no_tokens, &|_| {})
+    };
     assert!(attempt(None).await.unwrap_err().to_string().contains("clock is behind"));
 
     // Even the highest revision that may be given leaves a result that is exact as a double.

@@ -12,7 +12,7 @@ use crate::credentials::CredentialEdit;
 use crate::formats::Damage;
 use crate::formats::pieces::{PieceReader, PieceWriter};
 use crate::state::{
-    EndRecord, Grant, GrantState, Key, Lease, LeaseEnd, RemovedNodes, Row, Section,
+    EndRecord, Grant, GrantState, Key, Lease, LeaseEnd, RecentHolds, RemovedNodes, Row, Section,
     SnapshotContent, TableBuilder, Waiter,
 };
 
@@ -32,6 +32,9 @@ pub(super) enum RowRecord<'a> {
         removed: RemovedNodes,
         #[n(2)]
         ticks: Option<u64>,
+        /// The week, its longest TTL, and that of the earlier week.
+        #[n(3)]
+        recent_holds: Option<(u64, u64, u64)>,
     },
     #[n(1)]
     Name {
@@ -212,7 +215,9 @@ pub fn encode(content: &SnapshotContent, output: &mut PieceWriter) -> io::Result
         output.write(|bytes| append(&RowRecord::Credentials(edit.into()), bytes))?;
     }
 
+    let RecentHolds { week, ttl_ms, earlier_ttl_ms } = table.recent_holds();
     let end = RowRecord::End {
+        recent_holds: (ttl_ms != 0).then_some((week, ttl_ms, earlier_ttl_ms)),
         revision: table.revision(),
         removed: removed.clone(),
         ticks: unless_zero(table.ticks()),
@@ -238,7 +243,8 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
         match item {
             Item::Row(row) => table.push(row)?,
             Item::Credentials(edit) => table.credentials.apply(edit),
-            Item::End { revision, removed, ticks } => {
+            Item::End { revision, removed, ticks, recent_holds } => {
+                table.recent_holds = recent_holds;
                 table.ticks = ticks;
                 return Ok(SnapshotContent { table: table.finish(revision), removed });
             }
@@ -250,7 +256,7 @@ pub fn decode(input: &mut PieceReader) -> io::Result<SnapshotContent> {
 pub(super) enum Item {
     Row(Row),
     Credentials(CredentialEdit),
-    End { revision: u64, removed: RemovedNodes, ticks: u64 },
+    End { revision: u64, removed: RemovedNodes, ticks: u64, recent_holds: RecentHolds },
 }
 
 impl<'a> From<&'a Row> for RowRecord<'a> {
@@ -334,8 +340,11 @@ impl TryFrom<RowRecord<'_>> for Item {
 
     fn try_from(record: RowRecord) -> Result<Self, Damage> {
         let row = match record {
-            RowRecord::End { revision, removed, ticks } => {
-                return Ok(Self::End { revision, removed, ticks: ticks.unwrap_or(0) });
+            RowRecord::End { revision, removed, ticks, recent_holds } => {
+                let (week, ttl_ms, earlier_ttl_ms) = recent_holds.unwrap_or_default();
+                let recent_holds = RecentHolds { week, ttl_ms, earlier_ttl_ms };
+                let ticks = ticks.unwrap_or(0);
+                return Ok(Self::End { revision, removed, ticks, recent_holds });
             }
             RowRecord::Credentials(edit) => return Ok(Self::Credentials(edit.try_into()?)),
             RowRecord::Name { name, owner, grant } => {

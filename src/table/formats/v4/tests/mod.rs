@@ -206,7 +206,12 @@ fn past(reason: usize, kind: usize) -> RowRecord<'static> {
 fn rows(version: u16) -> Cases<RowRecord<'static>> {
     use RowRecord::*;
     variants!(RowRecord {
-        End => End { revision: 10, removed: [8, 9].into(), ticks: (version >= 5).then_some(50) },
+        End => End {
+            revision: 10,
+            removed: [8, 9].into(),
+            ticks: (version >= 5).then_some(50),
+            recent_holds: (version >= 5).then_some((2_975, 10_000, 180_000)),
+        },
         Name => Name { name: "name", owner: "owner", grant: grant(version, Some(true)) },
         Member => Member { group: "group", member: "member", grant: grant(version, Some(false)) },
         Lease => lease(version, true),
