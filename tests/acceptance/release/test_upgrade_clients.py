@@ -49,14 +49,14 @@ class PreviousClients(ProgramTest):
         self.assertEqual(self.most_holders(), 1)
 
     def test_a_holder_stops_before_it_yields(self):
-        work = "trap 'sleep 1; echo - >> log; exit' TERM; echo + >> log; echo held; sleep 1d & wait"
+        hang = "trap '' TERM; echo $$ > pid; echo held; exec sleep 1d"
+        check = "kill -0 $(cat pid) 2>/dev/null && echo overlaps || echo alone; exec sleep 1d"
         options = {"cwd": self.box.dir, "stdout": subprocess.PIPE}
-        with running(*self.lock(PREVIOUS[0], "job", command=work), **options) as old:
+        with running(*self.lock(PREVIOUS[0], "job", command=hang), **options) as old:
             old.stdout.readline()
-            with running(*self.lock(PROGRAM, "job", command=work), **options) as new:
+            with running(*self.lock(PROGRAM, "job", command=check), **options) as new:
                 run(PROGRAM, "yield", "job", "--endpoints", self.urls)
-                new.stdout.readline()
-                self.assertEqual(self.most_holders(), 1)
+                self.assertIn("alone", str(new.stdout.readline()))
 
     def test_a_local_copy_gets_whole_transactions(self):
         client = self.enterContext(quorate.Client(self.urls))
