@@ -61,7 +61,7 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     assert!(warnings.contains("different credentials (digest "), "{warnings}");
     let rejected =
         quorate(&["cluster", "can-stop", &first, "--credential-file", &file("other-token")]);
-    assert!(stderr(&rejected).contains("--write-exact can-stop"), "{}", stderr(&rejected));
+    assert!(stderr(&rejected).contains("NAME --inspect"), "{}", stderr(&rejected));
 
     // Follow the advice. Different budgets are only worth a note.
     fs::write(file("1"), &common.line).unwrap();
