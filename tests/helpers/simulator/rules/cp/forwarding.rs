@@ -34,6 +34,9 @@ pub struct Forwarding {
     new_leaders_ms: Vec<u64>,
     /// The last of those times at which the old leader may have failed a probe.
     suspected_ms: Option<u64>,
+    /// The time and the error of a command that was abandoned too early, unless the server has just
+    /// won an election. That shows only at the end of the step.
+    abandoned: Option<(u64, anyhow::Error)>,
     leader_term: u64,
     /// The last time at which a command may have become `unknown` for another reason.
     lost_ms: u64,
@@ -67,7 +70,9 @@ impl Check for Forwarding {
             Message::ForwardSent(forward) => return self.check_attempts(context, forward),
             Message::ResultsReceived(results) => self.note_results(context, results),
             Message::HttpResponded(response, _) if response.status == 504 => {
-                return self.check_grace(context, response);
+                if let Err(error) = self.check_grace(context, response) {
+                    self.abandoned.get_or_insert((context.now_ms(), error));
+                }
             }
             _ => {}
         }
@@ -77,6 +82,11 @@ impl Check for Forwarding {
     fn on_change(&mut self, context: &Context, state: &InnerState) -> Result<()> {
         self.note_leader(context, state.raft.leads.unwrap_or(0));
         Ok(())
+    }
+
+    fn on_tick(&mut self, context: &Context, _: &InnerState) -> Result<()> {
+        let overdue = self.abandoned.take_if(|(ms, _)| context.age(*ms) > BATCH_MS_MAX);
+        overdue.map_or(Ok(()), |(_, error)| Err(error))
     }
 }
 
@@ -103,6 +113,7 @@ impl Forwarding {
             let silence_min = at_least(2 * context.suspicion_ms_min());
             if context.node.leader.certain.is_none_or(|it| context.age(it.ms) >= silence_min) {
                 self.suspected_ms = Some(context.now_ms());
+                self.abandoned.take_if(|(ms, _)| context.age(*ms) <= BATCH_MS_MAX);
             }
         }
     }
