@@ -210,7 +210,8 @@ class HoldingTest(ClusterTest):
         token = int(first.stdout.readline())
         second = self.process(STUCK, self.urls, ttl=600)
         third = self.process(STUCK, self.urls, ttl=600)
-        time.sleep(0.5)
+        # Python can swallow a signal that arrives during its imports.
+        self.assertIn("is waiting", third.stderr.readline())
         # A waiting candidate can be interrupted too.
         third.send_signal(signal.SIGINT)
         self.assertIn("KeyboardInterrupt", third.communicate(timeout=SOON)[1])
