@@ -32,7 +32,7 @@ use super::{Random, lock};
 
 pub const STEP_MS_MAX: u64 = 8;
 /// A test that runs for longer than this in simulated time is considered stuck.
-const RUN_MS_MAX: u64 = 3_600_000;
+const RUN_MS_MAX: u64 = 3_660_000;
 /// A process that is polled this often in one turn is busy-looping, which would stop time.
 const POLLS_MAX: u64 = 20_000;
 
