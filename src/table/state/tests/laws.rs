@@ -65,6 +65,8 @@ proptest! {
 
         // The retry reports the state that the first attempt has left.
         match (first, second) {
+            // The grant outlasts the request to yield it, so the retry finds the same grant.
+            (first, second) if last.options.yields.is_some() => prop_assert_eq!(first, second),
             (
                 Outcome::Granted { entry: first, .. } | Outcome::Held { entry: first },
                 Outcome::Held { entry: second },
