@@ -145,7 +145,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client/leases", &["clock", "error", "event", "transport", "client", "entries"]),
     ("client/watches", &["error", "event", "transport", "client", "entries"]),
     ("client/recipes", &["error", "event", "client", "entries", "leases", "watches"]),
-    ("client/admin", &["error", "transport", "client", "watches"]),
+    ("client/admin", &["error", "transport", "client"]),
     ("check/call", &[]),
     ("check/hash", &[]),
     ("check/spec", &["hash"]),

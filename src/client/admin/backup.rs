@@ -15,10 +15,10 @@ use crate::client::Client;
 use crate::error::{Cause, Error};
 use crate::transport::call::{NO_BODY, Resend};
 use crate::transport::connection::{ResponseStart, StreamBody};
+use crate::transport::event_stream::SILENCE_MAX;
 use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::server_client::ServerClient;
 use crate::transport::{request, response};
-use crate::watches::stream::SILENCE_MAX;
 
 /// The timeout of the liveness probe before a backup.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,6 +13,7 @@
 //! - [`epoch`]: keeps the abandoned attempts under a lease from undoing later writes
 //! - [`holdings`]: finds the lease whose epoch a guarded write carries
 //! - [`list_stream`]: reads a long list from one response
+//! - [`event_stream`]: reads server-sent events
 //! - [`agreement`]: decides when a rejection by some of the servers is final
 //! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
@@ -44,6 +45,7 @@ pub(crate) mod connection;
 pub(crate) mod endpoint;
 pub(crate) mod env;
 pub(crate) mod epoch;
+pub(crate) mod event_stream;
 pub(crate) mod failover;
 mod health_check;
 pub(crate) mod holdings;

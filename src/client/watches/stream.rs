@@ -1,18 +1,14 @@
 //! Streams of server-sent events, on which watches and inboxes are built.
 //!
-//! - [`EventStream`] reads from one server, and detects when that server has gone silent.
 //! - [`ServerWatch`] is the public watch of one server, without failover.
 //! - [`FailoverStream`] chooses the server at which a broken stream is opened again. In `ap`, it
 //!   also leaves a server that is *unsure*, which means that the server may be missing entries.
-//!
-//! A *probe* is a separate request that only checks whether a server responds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_api::event::read_message;
-use quorate_api::sse::{Decoder, SentEvent};
+use quorate_api::sse::SentEvent;
 use quorate_api::{
     CodeKind, Entry, Filter, Mode, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
@@ -25,109 +21,12 @@ use crate::event::MoveReason;
 use crate::transport::agreement::{Agreement, CONFIRM_TIMEOUT};
 use crate::transport::backoff::Backoff;
 use crate::transport::call::Resend;
-use crate::transport::connection::{ResponseStart, StreamBody};
+use crate::transport::event_stream::{EventStream, WATCH_EVENT_LEN_MAX};
 use crate::transport::failover::{SEARCH_PAUSE, ServerPosition, is_timeout};
 use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::request::{self, PreparedRequest};
-use crate::transport::response;
 use crate::transport::search::{self, SEARCH_TIMEOUT, Standing};
 use crate::transport::server_client::ServerClient;
-
-/// Maximum time for which a server may be silent on a stream. It sends something every 5 s.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// The time for which a stream is silent before its server is probed, and the probe's timeout. A
-/// paused or unreachable server does not close its connections, so only a probe detects it quickly.
-/// The heartbeats of a watch are more frequent, so a healthy watch needs no second connection.
-const PROBE_PERIOD: Duration = Duration::from_secs(3);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a watch event, in bytes. One event may contain 10,000 entries that expire with
-/// the same lease.
-pub(super) const WATCH_EVENT_LEN_MAX: usize = 256 << 20;
-
-/// A stream of events from one server.
-#[derive(Debug)]
-struct EventStream {
-    body: Box<StreamBody>,
-    decoder: Decoder,
-    /// The time at which the last bytes were read.
-    last_heard: Instant,
-    /// The server, if it is probed while the stream is silent.
-    probed: Option<Arc<ServerClient>>,
-    last_probe: Instant,
-    /// The probe in flight. It runs as a task, so that it continues when the reader is cancelled.
-    probe: JoinSet<Result<(), Cause>>,
-}
-
-impl EventStream {
-    /// Opens a stream. An event longer than `event_len_max` ends the stream.
-    async fn open(
-        server: &ServerClient,
-        mode: Mode,
-        prepared: PreparedRequest,
-        timeout: Duration,
-        event_len_max: usize,
-    ) -> Result<Self, Cause> {
-        let body = match server.stream(prepared, timeout).await? {
-            ResponseStart::Stream(body) => body,
-            ResponseStart::Whole(whole) => return Err(response::stream_failure(mode, &whole)),
-        };
-        let now = Instant::now();
-        Ok(Self {
-            body,
-            decoder: Decoder::new(event_len_max),
-            last_heard: now,
-            probed: None,
-            last_probe: now,
-            probe: JoinSet::new(),
-        })
-    }
-
-    /// Returns the next event. An error ends the stream. Cancel-safe.
-    async fn next(&mut self) -> Result<SentEvent, Cause> {
-        loop {
-            match self.decoder.next_event() {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => {}
-                Err(error) => return Err(Cause::InvalidResponse(error.to_string())),
-            }
-
-            let piece = self.next_piece().await?;
-            self.last_heard = Instant::now();
-
-            // The server is alive, regardless of the probe's result. Dropping the probe cancels it.
-            if !self.probe.is_empty() {
-                self.probe = JoinSet::new();
-            }
-
-            match piece {
-                Some(bytes) => self.decoder.push(&bytes),
-                None => return Err(Cause::Lost(IoError::other("the server ended the stream"))),
-            }
-        }
-    }
-
-    /// Waits for more bytes. Fails if the server is silent for too long, or fails a probe.
-    async fn next_piece(&mut self) -> Result<Option<Bytes>, Cause> {
-        loop {
-            let next_probe = self.last_heard.max(self.last_probe) + PROBE_PERIOD;
-            tokio::select! {
-                // Check for data first, because a slow reader can make the stream appear silent.
-                biased;
-                piece = self.body.next() => return piece,
-                Some(Ok(result)) = self.probe.join_next() => result?,
-                () = sleep_until(self.last_heard + SILENCE_MAX) => return Err(Cause::TimedOut),
-                () = sleep_until(next_probe), if self.probed.is_some() => self.start_probe(),
-            }
-        }
-    }
-
-    fn start_probe(&mut self) {
-        let Some(server) = self.probed.clone() else { return };
-        self.last_probe = Instant::now();
-        // Any status counts as alive, because a proxy may not forward this path.
-        self.probe.spawn(async move { server.get("/livez", PROBE_TIMEOUT).await.map(drop) });
-    }
-}
 
 /// Parses a watch event. Returns `None` for event types from newer releases.
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
@@ -313,9 +212,10 @@ impl FailoverStream {
         let deadline = deadline_in(self.client.options().timeout);
         let server = self.client.servers().client_at(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let stream =
+        let mut stream =
             EventStream::open(&server, mode, prepared, timeout, self.event_len_max).await?;
-        self.stream = Some(EventStream { probed: Some(server), ..stream });
+        stream.probed = Some(server);
+        self.stream = Some(stream);
 
         self.agreement = Agreement::default();
         self.has_opened = true;

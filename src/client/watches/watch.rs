@@ -20,10 +20,11 @@ use quorate_api::{
 use tokio::time::{Instant, timeout_at};
 
 use super::lag::LagMeter;
-use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
+use super::stream::{FailoverStream, watch_message};
 use super::view::WatchView;
 use crate::client::Client;
 use crate::error::{Cause, Causes};
+use crate::transport::event_stream::WATCH_EVENT_LEN_MAX;
 use crate::transport::failover::SEARCH_PAUSE;
 use crate::transport::request::{self, PreparedRequest};
 
