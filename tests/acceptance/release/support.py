@@ -39,9 +39,9 @@ def documented_commands(page, heading):
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 
-def changelog_commands(containing):
-    """Returns the first shell block of the changelog that contains this text."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "CHANGELOG.md").read_text(), re.DOTALL)
+def upgrade_commands(containing):
+    """Returns the first shell block of the page on upgrades that contains this text."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/upgrades.md").read_text(), re.DOTALL)
     return next(block for block in blocks if containing in block)
 
 

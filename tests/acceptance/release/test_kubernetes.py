@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kubernetes import Kubernetes, kubectl
 from harness import ROOT
-from support import PROGRAM, Load, changelog_commands, documented_commands, release_file, run, until
+from support import PROGRAM, Load, documented_commands, release_file, run, until, upgrade_commands
 
 PODS = ("--selector", "app.kubernetes.io/name=quorate")
 IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")
@@ -135,7 +135,7 @@ class Lifecycle(unittest.TestCase):
         for directory in (self.dir / "secrets", self.dir / "secrets/pods"):
             (directory / "initial-credentials").rename(directory / "credentials")
 
-        self.with_secrets(changelog_commands("kubectl get secret") + changelog_commands('"credentials": null'))
+        self.with_secrets(upgrade_commands("kubectl get secret") + upgrade_commands('"credentials": null'))
         self.assertEqual(secret(), before)
         self.assertIn("sha256", (self.dir / "secrets/pods/initial-credentials").read_text())
 

@@ -417,7 +417,7 @@ fn print_summary(args: &ProvisionArgs, is_first_run: bool) {
         println!(
             "{dir}/{UNIMPORTED_CREDENTIALS} is from release 0.6.0. A new server gets no such file, \
              so import the servers' access tokens into the cluster before you add one: see \
-             \"Before you upgrade\" in CHANGELOG.md."
+             \"Access tokens of 0.6.0\" in docs/operations/upgrades.md."
         );
     }
     println!(
