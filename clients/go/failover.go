@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -12,6 +13,8 @@ const (
 	splitMin = 100 * time.Millisecond
 	// keepAliveHeadStart is the longest wait for a keep-alive before the next server is asked too.
 	keepAliveHeadStart = time.Second
+	// overdueMin is the shortest time after which an attempt is overdue.
+	overdueMin = 150 * time.Millisecond
 	// wrongClusterRounds is the number of rounds after which a call fails if it has reached only
 	// other clusters. One round is not enough, because an endpoint may be a load balancer.
 	wrongClusterRounds = 3
@@ -50,7 +53,8 @@ func (c *Client) call(ctx context.Context, r *request) (*response, error) {
 	if r.timeout != 0 {
 		timeout = r.timeout
 	}
-	a := &attempts{client: c, request: r, deadline: time.Now().Add(timeout)}
+	began := time.Now()
+	a := &attempts{client: c, request: r, deadline: began.Add(timeout)}
 	if deadline, ok := ctx.Deadline(); ok && deadline.Before(a.deadline) {
 		a.deadline = deadline
 	}
@@ -69,6 +73,9 @@ func (c *Client) call(ctx context.Context, r *request) (*response, error) {
 	a.cursor = cursor{servers: c.servers, current: a.first}
 
 	result := a.run(ctx)
+	if r.wait == 0 {
+		c.servers.callTime.Store(int64(time.Since(began)))
+	}
 	if result != nil && result.isDecisive() {
 		c.servers.move(a.first, result.server, "the previous one has failed")
 		if isBusy {
@@ -174,6 +181,10 @@ func (a *attempts) tryCurrent(ctx context.Context) (result *response, isOver boo
 	deadline := a.deadline
 	if !hasOneChance {
 		deadline = began.Add(a.share())
+		var abandon context.CancelCauseFunc
+		ctx, abandon = context.WithCancelCause(ctx)
+		defer abandon(nil)
+		defer a.onSilence(ctx, s, func() { abandon(errTimedOut) })()
 	}
 	result = a.client.attempt(ctx, s, a.request, deadline)
 
@@ -185,6 +196,23 @@ func (a *attempts) tryCurrent(ctx context.Context) (result *response, isOver boo
 		}
 	}
 	return result, false
+}
+
+// onSilence calls leave once an attempt is overdue, and its server has not responded to a probe
+// either. A server that only waits for a disk or an election therefore keeps its whole share. Only
+// the first attempt can be overdue, so that a call succeeds on a network that has just become slow.
+func (a *attempts) onSilence(ctx context.Context, s *server, leave func()) (stop func() bool) {
+	previous := time.Duration(a.servers.callTime.Load())
+	if previous == 0 || a.tried > 0 || a.request.wait > 0 || len(a.servers.ring()) == 1 {
+		return func() bool { return false }
+	}
+
+	overdueAfter := max(4*previous, overdueMin)
+	return time.AfterFunc(overdueAfter, func() {
+		if f := s.probe(ctx, overdueAfter); f != nil && f.err == errTimedOut {
+			leave()
+		}
+	}).Stop
 }
 
 func (a *attempts) chooseByProbes(ctx context.Context) {
@@ -239,7 +267,11 @@ func (a *attempts) hedge(ctx context.Context, s *server) (result *response, isOv
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	others := make(chan *response, 1)
-	timer := time.AfterFunc(headStart, func() {
+	var isHeadStartOver atomic.Bool
+	askOthers := func() {
+		if isHeadStartOver.Swap(true) {
+			return
+		}
 		s.distrustConnections()
 		last := s.failed(errTimedOut, true)
 		if a.prepareRetry(ctx, last.failure) {
@@ -249,10 +281,12 @@ func (a *attempts) hedge(ctx context.Context, s *server) (result *response, isOv
 			cancel()
 		}
 		others <- last
-	})
+	}
+	defer a.onSilence(ctx, s, askOthers)()
+	defer time.AfterFunc(headStart, askOthers).Stop()
 
 	result = a.client.attempt(ctx, s, a.request, a.deadline)
-	if timer.Stop() {
+	if !isHeadStartOver.Swap(true) {
 		return result, false
 	}
 	if !result.isDecisive() {

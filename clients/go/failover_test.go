@@ -221,3 +221,24 @@ func TestALeaseNeedsAClusterThatEnforcesEpochs(t *testing.T) {
 	_, err := connect(t, Config{}, old.url).Campaign(background, "a", "a")
 	contains(t, err, "`quorate cluster upgrade`")
 }
+
+func TestH10ASilentServerIsLeftLongBeforeItsShareEnds(t *testing.T) {
+	for kind, call := range map[string]func(c *Client, entry Entry) error{
+		"read": func(c *Client, entry Entry) error { return errorOf(c.Whereis(background, entry.Name)) },
+		"write": func(c *Client, entry Entry) error {
+			return c.Unregister(background, entry.Name, IfToken(entry.Token))
+		},
+	} {
+		t.Run(kind, func(t *testing.T) {
+			_, name := begin(t)
+			first := newLink(t, shared.urls[0])
+			c := connect(t, Config{Timeout: time.Hour}, first.url, shared.urls[1])
+			entry := must(c.Register(background, name, "a"))
+
+			first.isSilent.Store(true)
+			result := make(chan error)
+			go func() { result <- call(c, entry) }()
+			succeeds(t, receive(t, result))
+		})
+	}
+}

@@ -49,7 +49,9 @@ type servers struct {
 	nextCallProbes atomic.Bool
 	// writeTime is the duration of the last write's successful attempt, or else of its longest one.
 	writeTime atomic.Int64
-	leader    leaderHint
+	// callTime is the duration of the last call that no server could hold, or 0 before the first.
+	callTime atomic.Int64
+	leader   leaderHint
 }
 
 // endpoint is a URL that the application has given.
@@ -77,6 +79,7 @@ type server struct {
 	// respondedAt is the time of the last response, and nil after a failure.
 	respondedAt atomic.Pointer[time.Time]
 	batcher     batcher
+	sharing
 
 	probeMu sync.Mutex
 	// probing is the probe in flight, if there is one.

@@ -17,7 +17,7 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use crate::error::{AccessError, CallError, CommandError, Error, IoError};
+use crate::error::{AccessError, CallError, Cause, CommandError, Error, IoError};
 use crate::event::{ClientEvent, EventHandler, MoveReason};
 use crate::transport::access::{Access, AccessToken};
 use crate::transport::call::{Call, Resend, Target};
@@ -121,9 +121,17 @@ impl Client {
         loop {
             let began = Instant::now();
             let result = match attempts.next().await {
-                Ok(Attempt { client, timeout, connect_timeout }) => {
+                Ok(attempt) => {
+                    let Attempt { timeout, connect_timeout, .. } = attempt;
                     let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
-                    send(client, options).await.map_err(E::into_command_error)
+                    let result = tokio::select! {
+                        biased;
+                        result = send(attempt.client.clone(), options) => result,
+                        () = attempt.until_silent() => {
+                            Err(E::from_command_error(CommandError::Unknown(Cause::TimedOut)))
+                        }
+                    };
+                    result.map_err(E::into_command_error)
                 }
                 // A lookup or a probe has failed, so the request itself was not sent.
                 Err(cause) => Err(CommandError::NotApplied(cause)),

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use crate::client::{Client, final_error};
 use crate::error::{CallError, Cause, CommandError, Error};
 use crate::transport::call::Call;
-use crate::transport::failover::{Attempt, Attempts, ServerPosition};
+use crate::transport::failover::{Attempts, ServerPosition};
 use crate::transport::options::CallOptions;
 use crate::transport::server_client::ServerClient;
 
@@ -133,26 +133,27 @@ async fn start_and_wait<T, F: Future<Output = EndedAttempt<T>>>(
     send: impl Fn(Arc<ServerClient>, ServerPosition, Duration) -> F,
     delay_max: Duration,
 ) -> AttemptState<T, F> {
-    let Attempt { client, timeout: share, .. } = match attempts.next().await {
-        Ok(attempt) => attempt,
+    let next = match attempts.next().await {
+        Ok(next) => next,
         Err(cause) => return AttemptState::Ended(Err(CommandError::NotApplied(cause))),
     };
 
     // The attempt may run until the deadline. The server's share only limits its head start.
     let left = attempts.left();
-    let mut attempt = Box::pin(send(client.clone(), attempts.server(), left));
-    let head_start = share.min(delay_max);
+    let mut attempt = Box::pin(send(next.client.clone(), attempts.server(), left));
+    let head_start = next.timeout.min(delay_max);
 
     // If no time would be left for another server, there is nothing to hedge with.
     if head_start >= left {
         return AttemptState::Ended(attempt.await.result);
     }
 
-    match timeout(head_start, &mut attempt).await {
-        Ok(ended) => AttemptState::Ended(ended.result),
-        Err(_) => {
+    tokio::select! {
+        biased;
+        ended = &mut attempt => AttemptState::Ended(ended.result),
+        _ = timeout(head_start, next.until_silent()) => {
             // If the attempt's connection is dead, the idle ones probably are dead too.
-            client.close_idle();
+            next.client.close_idle();
             AttemptState::Slow(attempt)
         }
     }

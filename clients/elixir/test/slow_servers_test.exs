@@ -44,6 +44,16 @@ defmodule SlowServersTest do
     refute_received {:request, "GET /v1/cp/ " <> _}
   end
 
+  test "a silent server is left long before its share ends", %{name: name} do
+    silence = :atomics.new(1, [])
+    first = fn _request -> if :atomics.get(silence, 1) == 1, do: Process.sleep(:infinity) end
+    key = {slow_client([first, delay("PUT", 0)], 600_000), name}
+    assert Quorate.join(key) == :ok
+
+    :atomics.put(silence, 1, 1)
+    assert Quorate.register_name(key, self()) == :yes
+  end
+
   test "a join fails over from a server that has become silent", %{name: name} do
     client = slow_client([delay("PUT", :infinity), delay("PUT", 0)], 8_000)
     assert Quorate.join({client, name}) == :ok

@@ -97,3 +97,20 @@ class SlowServersTest(WaitingTest):
             client.call(JOIN, dict)
         first, second = client.endpoints.known()
         self.assertLess(second.rank, first.rank)
+
+    def test_a_silent_server_is_left_long_before_its_share_ends(self) -> None:
+        for request in Request("GET", "names/x"), JOIN:
+            with self.subTest(request.method):
+                handlers = iter([GOOD, is_silent, is_silent])
+                client = self.client(lambda it, each=handlers: next(each)(it), GOOD, timeout=600)
+                client.whereis("x")
+                in_thread(client.call, request, dict).result(20)
+                self.assertIn("/livez", self.servers[0].requests[-1])
+
+    def test_a_server_that_responds_to_the_probe_keeps_its_share(self) -> None:
+        handlers = iter([GOOD, slowly(GOOD), GOOD])
+        client = self.client(lambda it: next(handlers)(it), GOOD, timeout=600)
+        client.whereis("x")
+        with mock.patch("quorate.transport.failover.OVERDUE_MIN", 0.7):
+            client.call(JOIN, dict)
+        self.assertEqual(self.servers[1].requests, [])

@@ -47,6 +47,8 @@ defmodule Quorate.Call do
               [mark: nil, attempts: %Attempts{}, latest: nil, processes: %{}] ++
               [agreement: %{}, probes: :not_needed]
 
+  @silence {:error, "no response to the request, or to a probe"}
+
   @doc "Returns the result that `Quorate.Client.request/5` describes."
   def run(config, %Request{} = request, timeout) do
     call = %__MODULE__{
@@ -95,24 +97,45 @@ defmodule Quorate.Call do
     end
   end
 
-  defp start_attempt(%{config: config, agreement: agreement}, attempt, server, deadline) do
+  defp start_attempt(%{config: config, agreement: agreement} = call, attempt, server, deadline) do
     parent = self()
-
     progress = if Request.list?(attempt), do: fn -> send(parent, {:progress, server}) end
+    run = fn -> Request.attempt(attempt, config, server, agreement, deadline, progress) end
+    run = watch_over(run, call, server, Schedule.overdue_after(call))
 
     Spawn.link(fn ->
-      response = Request.attempt(attempt, config, server, agreement, deadline, progress)
+      response = run.()
 
       case Response.classify(response) do
         {:ok, status, body, headers} ->
           send(parent, {:final, status, body, Search.origin(server, headers)})
 
         {:error, why} ->
-          timed_out = Response.timed_out?(response, deadline)
+          timed_out = response == @silence or Response.timed_out?(response, deadline)
           failure = %{why: why, response: response, timed_out: timed_out}
           send(parent, {:failed, server, attempt, failure})
       end
     end)
+  end
+
+  # A silent server ends the head start of a hedged attempt, and cancels any other attempt.
+  defp watch_over(run, _call, _server, nil = _overdue_after), do: run
+
+  defp watch_over(run, call, server, overdue_after) do
+    parent = self()
+    on_silence = &Probes.on_silence(call.config, server, overdue_after, &1)
+
+    if Request.hedged?(call.request) do
+      on_silence.(fn -> send(parent, {:overdue, server}) end)
+      run
+    else
+      fn ->
+        Spawn.isolated(fn ->
+          on_silence.(fn -> exit({:shutdown, @silence}) end)
+          run.()
+        end)
+      end
+    end
   end
 
   # The probes have a process of their own, so that a slow response to an earlier attempt still
@@ -145,6 +168,10 @@ defmodule Quorate.Call do
       {:progress, server} ->
         call = if server in call.attempts.running, do: follow(call, server), else: call
         await(call, div(call.timeout, 2))
+
+      {:overdue, server} ->
+        is_alone = call.attempts.running == [server] and map_size(call.attempts.counts) == 1
+        await(call, if(is_alone, do: 0, else: time))
 
       # A list has begun to arrive while the probes were running.
       {:silent, _servers} when call.probes != :running ->

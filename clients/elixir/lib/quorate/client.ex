@@ -16,7 +16,7 @@ defmodule Quorate.Client do
   # - `Search`: the search for a better server in `ap`.
   # - `Servers`, `HTTP`, `Rows`: the addresses, the connections, and the format of lists.
 
-  alias Quorate.{Call, CallOnce, Clock, Log, Request, Response, Rows, Search, Servers}
+  alias Quorate.{Call, CallOnce, Clock, HTTP, Log, Request, Response, Rows, Search, Servers}
 
   # The longest time in ms for which a list from an unsure server waits for a better server.
   @brief_search_timeout 300
@@ -43,10 +43,17 @@ defmodule Quorate.Client do
   def request(config, method, path, body \\ nil, options \\ []) do
     {timeout, options} = Keyword.pop(options, :timeout, config.timeout)
     request = Request.new(config, method, path, body, options)
+    began = Clock.monotonic()
 
-    if request.may_be_resent,
-      do: Call.run(config, request, timeout),
-      else: CallOnce.run(config, request, timeout)
+    result =
+      if request.may_be_resent,
+        do: Call.run(config, request, timeout),
+        else: CallOnce.run(config, request, timeout)
+
+    unless HTTP.held?(request.headers),
+      do: Servers.set_request_time(config, Clock.monotonic() - began)
+
+    result
   end
 
   @doc """

@@ -94,6 +94,9 @@ defmodule Quorate.HTTP do
     end
   end
 
+  @doc "Returns whether a server may hold a request with these headers before it responds."
+  def held?(headers), do: Enum.any?(headers, &String.starts_with?(&1, "quorate-wait:"))
+
   defp to_result({:ok, head, text}, timeout) do
     if Rows.announced?(head.headers) and not Rows.complete?(text),
       do: describe({:error, :closed}, timeout),
@@ -130,10 +133,9 @@ defmodule Quorate.HTTP do
   # keep-alive must not take another of them while this request waits for its whole timeout.
   defp await_start(config, server, stream, headers, deadline) do
     patience = min(div(Clock.time_left(deadline), 4), @patience_max)
-    is_held = Enum.any?(headers, &String.starts_with?(&1, "quorate-wait:"))
 
     with {:error, :timeout} <- receive_bytes(stream, Clock.monotonic() + patience) do
-      unless is_held, do: Pool.clear(config.pool, server)
+      unless held?(headers), do: Pool.clear(config.pool, server)
       receive_bytes(stream, deadline)
     end
   end

@@ -3,7 +3,7 @@ defmodule Quorate.Probes do
   # A *probe* is a request that changes nothing, and only checks a server. Probes find a responsive
   # server after a timeout, so that the waits for silent servers do not add up (protocol H10).
 
-  alias Quorate.{Clock, HTTP, Servers, Spawn}
+  alias Quorate.{Clock, HTTP, Response, Servers, Spawn}
 
   # The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305). It keeps the
   # order of the servers, so that the clients of a silent server do not all move to the nearest one.
@@ -19,6 +19,18 @@ defmodule Quorate.Probes do
   @spec read(map, Servers.server(), timeout) :: HTTP.result()
   def read(config, server, timeout),
     do: HTTP.request(config, server, "GET", "/leases?limit=1", "", timeout)
+
+  @doc """
+  Starts a linked process that runs `leave` if a server does not respond to a probe after
+  `overdue_after` ms. A server that only waits for a disk or an election keeps its whole share.
+  """
+  def on_silence(config, server, overdue_after, leave) do
+    Spawn.link(fn ->
+      Process.sleep(overdue_after)
+      deadline = Clock.monotonic() + overdue_after
+      if Response.timed_out?(ping(config, server, overdue_after), deadline), do: leave.()
+    end)
+  end
 
   @doc "Returns the head start of a probe over the next one, in ms."
   def delay, do: @delay

@@ -25,6 +25,7 @@ defmodule Quorate.Servers do
   - `preferred`: the hash of the preferred server, or 0 before there is one.
   - `needs_probes`: 1 if a request has failed after a timeout, and no request has probed since.
   - `write_time`: see `write_time/1`.
+  - `request_time`: see `request_time/1`.
   - `unsure_list`: 1 if the last list came from an unsure server.
   - `looked_up`, `searched`: the start of the last DNS lookup, and of the last `Quorate.Search`.
   - `unawaited`: the number of releases to silent servers; see `Quorate.Release.Broadcast`.
@@ -36,6 +37,7 @@ defmodule Quorate.Servers do
           preferred: atomic,
           needs_probes: atomic,
           write_time: atomic,
+          request_time: atomic,
           unsure_list: atomic,
           looked_up: atomic,
           searched: atomic,
@@ -44,7 +46,7 @@ defmodule Quorate.Servers do
           shortcut_failed: atomic
         }
   @typep atomic :: :atomics.atomics_ref()
-  @enforce_keys ~w(endpoints seed preferred needs_probes write_time unsure_list)a ++
+  @enforce_keys ~w(endpoints seed preferred needs_probes write_time request_time unsure_list)a ++
                   ~w(looked_up searched unawaited caught_up shortcut_failed)a
   defstruct @enforce_keys
 
@@ -92,6 +94,7 @@ defmodule Quorate.Servers do
       preferred: atomic(0),
       needs_probes: atomic(0),
       write_time: atomic(0),
+      request_time: atomic(-1),
       unsure_list: atomic(0),
       looked_up: atomic(@long_ago),
       searched: atomic(@long_ago),
@@ -174,6 +177,14 @@ defmodule Quorate.Servers do
   def write_time(config), do: :atomics.get(config.servers.write_time, 1)
 
   def set_write_time(config, time), do: :atomics.put(config.servers.write_time, 1, time)
+
+  @doc "Returns the ms of the latest request that no server could hold, or `nil` before the first."
+  def request_time(config) do
+    time = :atomics.get(config.servers.request_time, 1)
+    if time >= 0, do: time
+  end
+
+  def set_request_time(config, time), do: :atomics.put(config.servers.request_time, 1, time)
 
   @doc "Returns whether the next request has to begin with probes."
   def needs_probes?(config), do: :atomics.get(config.servers.needs_probes, 1) == 1

@@ -48,6 +48,8 @@ class Endpoints:
         #: The seconds that the latest write's successful attempt took, or its longest attempt if
         #: the write failed.
         self.write_time = 0.0
+        #: The seconds that the latest request took, unless a server could hold it.
+        self.request_time: float | None = None
         #: True if a request has failed after a timeout, so that the next one begins with probes.
         self.needs_probes = False
         self._ranks = itertools.count(1)

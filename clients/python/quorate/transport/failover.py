@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import Callable
+from typing import Callable, TypeVar
 
 from ..errors import Error
 from ..runtime.steps import Steps
@@ -21,9 +21,13 @@ from .agreement import Agreement
 from .backoff import backoff
 from .endpoint import Endpoint
 from .endpoints import Endpoints
-from .probe import PROBE_DELAY
+from .probe import PROBE_DELAY, time_out_if_silent
 from .request import Request
 from .response import LOCAL_REJECTIONS, REJECTIONS_OF_ONE, TITLES, combine, error_rank
+
+T = TypeVar("T")
+#: The shortest time after which an attempt is overdue, in seconds.
+OVERDUE_MIN = 0.15
 
 
 class Attempts:
@@ -33,6 +37,7 @@ class Attempts:
         self.agreement = Agreement(endpoints)
         self._endpoints = endpoints
         self._request = request
+        self._began = time.monotonic()
         self._deadline = deadline
 
         #: The most informative error of each server, in the order in which they were asked.
@@ -62,6 +67,16 @@ class Attempts:
 
         prefers_leader = self._request.is_shared
         return (yield from self._endpoints.pick(self._tries, self._deadline, prefers_leader))
+
+    def watch_over(self, attempt: Steps[T], server: Endpoint) -> Steps[T]:
+        """Makes an attempt leave a silent server early (protocol H10). Only the first one does so,
+        so that a request succeeds on a network that has just become slow."""
+        previous = self._endpoints.request_time
+        if previous is None or self._errors or self._request.wait or len(self._endpoints) == 1:
+            return attempt
+        if not self._request.may_be_resent:
+            return attempt
+        return time_out_if_silent(attempt, server, max(4 * previous, OVERDUE_MIN))
 
     def hedge_time(self) -> float:
         """Returns when to ask another server too, if the next attempt has no response by then."""
@@ -116,8 +131,14 @@ class Attempts:
         """Keeps an error for `give_up`, unless the server has had a more informative one."""
         self._errors[server] = max(self._errors.get(server, error), error, key=error_rank)
 
+    def note_duration(self) -> None:
+        """Records how long this request has taken, by which the next one is overdue."""
+        if not self._request.wait:
+            self._endpoints.request_time = time.monotonic() - self._began
+
     def give_up(self) -> Error:
         """Returns the combined error, whose outcome is unknown if that of any attempt is."""
+        self.note_duration()
         # Requests that keep failing take turns at probing, because on a slow network a request may
         # need all of its time.
         if self._has_timed_out and not self._begins_with_probes:

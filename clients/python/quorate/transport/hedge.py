@@ -7,6 +7,8 @@ asks the next server, and uses whichever reply comes first.
 
 from __future__ import annotations
 
+import math
+import socket
 import time
 from typing import Any, NamedTuple
 
@@ -59,7 +61,11 @@ class Hedge:
                 server.close_idle()
                 # The attempt counts as not sent until `late_result` reports its real outcome.
                 raise TransportError("timed_out", "", is_sent=False)
-            yield from self._race.wait(Wait(until))
+            try:
+                yield from self._race.wait(Wait(until))
+            except socket.timeout:
+                # The server has failed a probe, so the head start is over.
+                until = -math.inf
 
     def late_result(self, deadline: float) -> Steps[Finished | None]:
         """Waits for the next slow attempt, if any. They all end by the deadline. A request must

@@ -7,14 +7,17 @@ probed after 100 ms and wins, whereas a real request would have waited seconds f
 
 from __future__ import annotations
 
+import contextlib
+import socket
 import time
-from typing import Callable
+from typing import Callable, TypeVar
 
-from ..runtime.steps import Race, Steps, Wait
+from ..runtime.steps import Race, Steps, Wait, sleep
 from .connection import TransportError
 from .endpoint import Endpoint
 from .request import PLAIN_GET
 
+T = TypeVar("T")
 #: The head start of each probe over the next one, as in Happy Eyeballs (RFC 8305), in seconds. It
 #: keeps the order of the servers, so that a silent server's clients do not all move to the nearest.
 PROBE_DELAY = 0.05
@@ -54,6 +57,32 @@ def find_responsive(
             if responsive := next(filter(None, probes.finished), None):
                 return responsive
     return None
+
+
+def time_out_if_silent(attempt: Steps[T], server: Endpoint, overdue_after: float) -> Steps[T]:
+    """Runs an attempt. If it takes `overdue_after` seconds, and its server then does not respond
+    to a probe within that time either, raises `socket.timeout` wherever the attempt is waiting. A
+    server that only waits for a disk or an election therefore keeps its whole share."""
+
+    def is_silent() -> Steps[bool]:
+        yield from sleep(overdue_after)
+        try:
+            yield from send_probe(server, time.monotonic() + overdue_after)
+        except TransportError as broken:
+            return broken.code == "timed_out"
+        return False
+
+    checks: Race[bool] = Race()
+    with checks, contextlib.closing(attempt):
+        checks.advance(is_silent())
+        try:
+            while True:
+                wait = next(attempt)
+                if checks.finished and checks.finished.pop():
+                    wait = attempt.throw(socket.timeout())
+                yield from checks.wait(wait)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
 
 
 def send_probe(endpoint: Endpoint, deadline: float) -> Steps[None]:

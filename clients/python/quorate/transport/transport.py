@@ -166,12 +166,12 @@ class Transport:
                         yield from race.during(_probe_after_rejection(attempts, server, deadline))
                     if hedge:
                         attempt = self._exchange(server, request, read, deadline, deadline)
-                        responder, reply = yield from hedge.ask(
-                            server, attempt, attempts.hedge_time()
-                        )
+                        hedging = hedge.ask(server, attempt, attempts.hedge_time())
+                        responder, reply = yield from attempts.watch_over(hedging, server)
                     else:
                         responder = server
-                        reply = yield from self._ask(server, request, read, deadline)
+                        attempt = self._ask(server, request, read, deadline)
+                        reply = yield from attempts.watch_over(attempt, server)
                     return self._accept(attempts, responder, request, reply)
                 except TransportError as broken:
                     failure = error_without_response(request, broken, server.name)
@@ -210,6 +210,7 @@ class Transport:
     ) -> Reply[T]:
         """Records for later requests that a server has returned a definite result."""
         attempts.agreement.accept()
+        attempts.note_duration()
         self.endpoints.mark_responded(server)
         if not request.is_read and not request.wait:
             self.endpoints.write_time = now() - reply.sent

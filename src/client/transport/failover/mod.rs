@@ -5,7 +5,7 @@
 //!
 //! - A *round* tries each server once. From the second round on, a pause precedes each attempt.
 //! - A *share* is the part of the remaining time that one server gets, usually half.
-//! - A server is *silent* if it lets an attempt time out.
+//! - A server is *silent* if it lets an attempt time out, or a probe while the attempt is overdue.
 //! - A *probe* is a `GET /livez`. It changes nothing, so a failed probe is never "unknown".
 //! - A *local rejection*, such as `unauthorized`, may be due to one server's configuration. The
 //!   request then asks the other servers for their [`Agreement`].
@@ -24,6 +24,7 @@ mod leader_hint;
 mod responsive;
 mod servers;
 
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -46,6 +47,8 @@ use crate::event::MoveReason;
 
 /// The remaining time is not split if an attempt would get less than this.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
+/// The shortest time after which an attempt is overdue.
+const OVERDUE_MIN: Duration = Duration::from_millis(150);
 /// The number of rounds after which a request fails if it has reached only servers of other
 /// clusters. One round is not enough, because an endpoint may be a load balancer.
 const WRONG_CLUSTER_ROUNDS: usize = 3;
@@ -57,6 +60,7 @@ const WRONG_CLUSTER_ROUNDS: usize = 3;
 #[derive(Debug)]
 pub(crate) struct Attempts<'s> {
     servers: &'s Servers,
+    began: Instant,
     deadline: Instant,
     resend: Resend,
     rounds: Rounds,
@@ -94,6 +98,34 @@ pub(crate) struct Attempt {
     pub timeout: Duration,
     /// The part of `timeout` that a new connection may take.
     pub connect_timeout: Duration,
+    /// The time after which the attempt is overdue, and the timeout of the probe that then follows.
+    overdue_after: Option<Duration>,
+}
+
+impl Attempt {
+    /// Returns once the attempt is overdue, and its server has not responded to a probe either. A
+    /// server that only waits for a disk or an election therefore keeps its whole share.
+    pub async fn until_silent(&self) {
+        if let Some(overdue_after) = self.overdue_after {
+            sleep(overdue_after).await;
+            // Boxed, so that the future of every request does not grow.
+            if Box::pin(self.client.probe(overdue_after))
+                .await
+                .is_err_and(|cause| is_timeout(&cause))
+            {
+                return self.client.close_idle();
+            }
+        }
+        pending().await
+    }
+}
+
+impl Drop for Attempts<'_> {
+    fn drop(&mut self) {
+        if self.resend != Resend::Waiting {
+            *self.servers.request_time.lock() = Some(self.began.elapsed());
+        }
+    }
 }
 
 impl Servers {
@@ -104,6 +136,7 @@ impl Servers {
 
         Attempts {
             servers: self,
+            began: Instant::now(),
             deadline: deadline_in(timeout),
             resend,
             rounds,
@@ -155,7 +188,23 @@ impl Attempts<'_> {
         // A request that cannot be retried gets all the remaining time once it is sent.
         let share = self.share();
         let timeout = if has_one_chance { self.left() } else { share };
-        Ok(Attempt { client, timeout, connect_timeout: share })
+
+        // An attempt without a connection fails by itself, so that it is known to be not applied.
+        let overdue_after = self.overdue_after();
+        let connect_timeout =
+            overdue_after.map_or(share, |overdue_after| share.min(2 * overdue_after));
+        Ok(Attempt { client, timeout, connect_timeout, overdue_after })
+    }
+
+    /// Returns the time after which the next attempt is overdue (protocol H10). Only the first one
+    /// has such a time, so that a request succeeds on a network that has just become slow.
+    fn overdue_after(&self) -> Option<Duration> {
+        let may_leave = !matches!(self.resend, Resend::IfNotApplied | Resend::Waiting);
+        if !may_leave || !self.failures.is_empty() || self.servers.count() == 1 {
+            return None;
+        }
+        let previous = *self.servers.request_time.lock();
+        previous.map(|time| OVERDUE_MIN.max(4 * time))
     }
 
     /// Returns the time until the request's deadline.

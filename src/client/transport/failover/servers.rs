@@ -23,6 +23,7 @@ use crate::event::{ClientEvent, EventHandler, MoveReason};
 use crate::transport::access::AccessToken;
 use crate::transport::env::ClientEnv;
 use crate::transport::server_client::ServerClient;
+use crate::transport::shared_stream::SharedStreams;
 
 /// Minimum interval between searches for a sure server, for all requests together and for each
 /// stream. It limits futile searches while no server is sure.
@@ -46,6 +47,8 @@ pub(crate) struct Servers {
     last_good: Mutex<ServerPosition>,
     /// The duration of the latest command's successful attempt, or else of its longest attempt.
     command_time: Mutex<Duration>,
+    /// The duration of the latest request, unless a server could hold it.
+    pub(super) request_time: Mutex<Option<Duration>>,
     /// True if a request has failed after a timeout, so that the next one has to begin with probes.
     pub(super) next_request_probes: AtomicBool,
     /// The time at which a request last waited for a search for a sure server.
@@ -58,6 +61,7 @@ pub(crate) struct Servers {
     pub revocations: Semaphore,
     /// The limit on releases for each server, so that a server that hangs delays no other.
     releases: Mutex<BTreeMap<ServerPosition, Arc<Semaphore>>>,
+    pub shared_streams: SharedStreams,
     events: EventHandler,
 }
 
@@ -91,12 +95,14 @@ impl Servers {
             address_seed: None,
             last_good: Mutex::default(),
             command_time: Mutex::default(),
+            request_time: Mutex::default(),
             next_request_probes: AtomicBool::new(false),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
             was_list_sure: AtomicBool::new(true),
             revocations: Semaphore::new(REVOCATIONS_MAX),
             releases: Mutex::default(),
+            shared_streams: SharedStreams::default(),
             events,
         }
     }
@@ -115,6 +121,7 @@ impl Servers {
             address_seed: self.address_seed,
             last_good: Mutex::new(self.last_good()),
             command_time: Mutex::new(self.command_time()),
+            request_time: Mutex::new(*self.request_time.lock()),
             ..Self::new(clients, self.events.clone())
         }
     }

@@ -24,6 +24,8 @@ defmodule Quorate.Call.Schedule do
 
   # The longest wait in ms for a hedged attempt before the next server is asked too.
   @hedge_delay_max 1_000
+  # The shortest time in ms after which an attempt is overdue.
+  @overdue_min 150
   # The intervals in ms at which a call without an idle server checks for new addresses.
   @address_poll 10
   @address_poll_in_flight 100
@@ -44,6 +46,17 @@ defmodule Quorate.Call.Schedule do
   @doc "Returns the times of an attempt that is repeated at the same server."
   def times(call),
     do: attempt_times(call, Attempts.idle(call.attempts, Servers.list(call.config)))
+
+  @doc """
+  Returns the ms after which the next attempt is overdue, or `nil`. Only the first attempt can be,
+  so that a call succeeds on a network that has just become slow.
+  """
+  def overdue_after(%{attempts: %{first: nil}, config: config}) do
+    previous = Servers.request_time(config)
+    if previous && match?([_, _ | _], Servers.list(config)), do: max(4 * previous, @overdue_min)
+  end
+
+  def overdue_after(_call), do: nil
 
   @doc "Returns the pause in ms after a failed attempt, which is 0 while a server is untried."
   def backoff(%{attempts: attempts} = call) do

@@ -8,7 +8,7 @@ use quorate_api::{Action, ApToken, Filter, Mode, Token};
 use quorate_client::{Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_resolver::Host;
 use test_kit::text;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::interceptor::Handling::{Delay, Forward, Ignore, Reject, Reset};
 use super::interceptor::{Interceptor, PROBE};
@@ -94,7 +94,9 @@ fn h8_after_one_dead_connection_the_other_idle_ones_are_not_tried() {
                 _ => assert_eq!(client.whereis("job").await, Ok(None)),
             }
 
-            let requests = network.take_requests();
+            // The probe of an overdue attempt takes one more, which ends the attempt early.
+            let mut requests = network.take_requests();
+            requests.retain(|request| !request.is("GET", "/livez"));
             let in_vain = requests.iter().filter(|request| request.connection < old).count();
             assert_eq!(in_vain, usize::from(first_user != "watch"), "{first_user}, {handling:?}");
         }
@@ -224,12 +226,16 @@ fn h10_a_keep_alive_is_hedged_after_a_second_and_may_take_five() {
         for (client_timeout, hedged_at) in [(20 * SECOND, 1_000), (SECOND, 500)] {
             let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 2);
             let lease = client.with_timeout(client_timeout).lease(30 * SECOND).await.unwrap();
-            network.set_rule(|request| if request.server == 1 { Delay(4_800) } else { Ignore });
+            network.set_rule(|request| match request.server {
+                1 if request.is_keep_alive() => Delay(4_800),
+                1 => Forward,
+                _ => Ignore,
+            });
 
             // The first keep-alive is sent after 4 to 5 s. Without it, 17 s would be left.
             sleep(10 * SECOND).await;
             assert!(lease.remaining() > 20 * SECOND, "{:?}", lease.remaining());
-            network.assert_begins_with(&[(0, 1, "POST"), (hedged_at, 2, "POST")]);
+            network.assert_begins_with(&[(0, 1, "POST"), (150, 1, PROBE), (hedged_at, 2, "POST")]);
         }
     });
 }
@@ -244,8 +250,13 @@ fn h10_a_slow_keep_alive_goes_to_all_other_servers_once_instead_of_probes() {
         network.disturb(Ignore, |request| request.is_keep_alive());
         sleep(9 * SECOND).await;
 
-        let first_round =
-            [(0, 1, "POST"), (1_000, 2, "POST"), (1_050, 3, "POST"), (1_100, 4, "POST")];
+        let first_round = [
+            (0, 1, "POST"),
+            (150, 1, PROBE),
+            (1_000, 2, "POST"),
+            (1_050, 3, "POST"),
+            (1_100, 4, "POST"),
+        ];
 
         // Later rounds are not hurried, because the whole cluster may be slow.
         let second_round = [(2_117, 1, PROBE), (2_117, 1, "POST"), (3_117, 2, PROBE)];
@@ -266,9 +277,11 @@ fn h10_a_write_gets_half_of_the_time_or_twice_as_long_as_the_previous_write() {
             network.heal();
             client.whereis("job").await.unwrap();
 
-            network.disturb(Ignore, |request| request.server == 1);
+            network.disturb(Ignore, |request| request.server == 1 && request.method == "DELETE");
             write(&client).await.unwrap();
-            let [first, second] = &network.take_requests()[..] else { panic!("not two attempts") };
+            let [first, _probe, second] = &network.take_requests()[..] else {
+                panic!("not two attempts")
+            };
             let waited_ms = (second.at - first.at).as_millis();
             assert!((attempt_ms..attempt_ms + 100).contains(&waited_ms), "{waited_ms}");
         }
@@ -329,5 +342,57 @@ fn h10_a_watch_that_has_timed_out_probes_before_it_opens_its_next_stream() {
         follow(&mut watch, 6 * SECOND).await;
         let expected = [(0, 3, PROBE), (1_000, 4, PROBE), (1_050, 5, PROBE), (1_050, 5, "GET")];
         network.assert_begins_with(&expected);
+    });
+}
+
+#[test]
+fn h10_a_silent_server_is_left_as_soon_as_the_previous_request_allows() {
+    with_one_node(async |nodes, test| {
+        // After a response of an unsure server, the client would search for a sure one.
+        sleep(11 * SECOND).await;
+
+        for (method, previous_ms) in [("GET", 0), ("DELETE", 0), ("GET", 95), ("DELETE", 95)] {
+            let (network, client) = Interceptor::start(nodes, test, Mode::Ap, 2);
+            let client = client.with_timeout(6 * SECOND);
+            network.set_rule(move |_| Delay(previous_ms));
+            let began = Instant::now();
+            write(&client).await.unwrap();
+            let measured_ms = 150.max(4 * began.elapsed().as_millis() as u64);
+            assert_eq!(measured_ms > 150, previous_ms > 0, "{measured_ms}");
+
+            network.disturb(Ignore, |request| request.server == 1);
+            match method {
+                "GET" => assert_eq!(client.whereis("job").await, Ok(None)),
+                _ => write(&client).await.unwrap(),
+            }
+            let expected = [(0, 1, method), (measured_ms, 1, PROBE), (2 * measured_ms, 2, method)];
+            assert_eq!(network.assert_begins_with(&expected), 0);
+        }
+    });
+}
+
+#[test]
+fn h10_a_server_that_responds_to_the_probe_keeps_its_share() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Ap, 2);
+        client.whereis("job").await.unwrap();
+
+        network.disturb(Delay(800), |request| request.method == "DELETE");
+        write(&client).await.unwrap();
+        assert_eq!(network.assert_begins_with(&[(0, 1, "DELETE"), (150, 1, PROBE)]), 0);
+    });
+}
+
+#[test]
+fn h10_a_write_succeeds_on_a_network_that_has_just_become_slow() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Ap, 2);
+        client.whereis("job").await.unwrap();
+
+        network.set_rule(|_| Delay(700));
+        write(&client).await.unwrap();
+        network.take_requests();
+        write(&client).await.unwrap();
+        assert_eq!(network.assert_begins_with(&[(0, 2, "DELETE")]), 0);
     });
 }
