@@ -41,6 +41,8 @@ type queueKey struct {
 	// epoch is the header with which each attempt began. A batch must never take a later one, or it
 	// could apply a write that its caller has abandoned (protocol C6).
 	epoch string
+	// guards is the JSON of the guards that each write has, or empty.
+	guards string
 	// query has the options of a lookup.
 	query   string
 	timeout time.Duration
@@ -93,6 +95,8 @@ func (s *server) exchangeShared(
 	key := queueKey{isWrite: r.isWrite, epoch: epoch, timeout: timeout.Round(timeoutStep)}
 	if !r.isWrite {
 		key.query = r.query
+	} else if r.isGuarded {
+		key.guards = string(encode(r.command.guards))
 	}
 	attempt := s.enqueue(key, mode, r, deadline)
 	if attempt == nil {
@@ -223,7 +227,11 @@ func (s *server) runBatch(key queueKey, mode Mode, q *queue, b *batch) {
 			deadline = attempt.deadline
 		}
 	}
-	r.body = append(r.body[:len(r.body)-1], "]}"...)
+	r.body[len(r.body)-1] = ']'
+	if key.guards != "" {
+		r.body = append(append(r.body, `,"guards":`...), key.guards...)
+	}
+	r.body = append(r.body, '}')
 	whole := s.exchange(context.Background(), mode, r, key.epoch, deadline)
 
 	// The request ends before the callers continue, or a lone one could wait for it.

@@ -269,3 +269,44 @@ func TestH13OnlyABusyClientPrefersTheLeader(t *testing.T) {
 		return leader.count("/lookup") > 0
 	})
 }
+
+func TestH13WritesWithTheSameGuardsShareATransactionAndKeepTheirOwnResults(t *testing.T) {
+	const callers = 50
+	direct, prefix := begin(t)
+	lock := must(direct.Register(background, prefix, "a"))
+	link := newLink(t, shared.urls[0])
+	link.intercept(func(http.ResponseWriter, *message) bool {
+		time.Sleep(100 * time.Millisecond)
+		return false
+	})
+	c := connect(t, Config{Timeout: time.Minute}, link.url)
+
+	// writeAll returns how many writes have failed with this error. No other error is allowed.
+	writeAll := func(round string, expected error) (failed int) {
+		errs := make(chan error)
+		for i := range callers {
+			go func() {
+				name := fmt.Sprint(prefix, round, i)
+				entry, err := c.Register(background, name, name, HasToken(prefix, lock.Token))
+				if err == nil && entry.Owner != name {
+					err = errors.New("another call's entry")
+				}
+				errs <- err
+			}()
+		}
+		for range callers {
+			if err := <-errs; err != nil {
+				failsWith(t, err, expected, ErrNotApplied)
+				failed++
+			}
+		}
+		return failed
+	}
+
+	equal(t, writeAll("/free", ErrNameTaken), 0)
+	equal(t, link.count("/batch") > 0, true)
+	must(direct.Register(background, prefix+"/taken9", "other"))
+	equal(t, writeAll("/taken", ErrNameTaken), 1)
+	succeeds(t, direct.Unregister(background, prefix))
+	equal(t, writeAll("/late", ErrGuardFailed), callers)
+}

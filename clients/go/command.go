@@ -5,8 +5,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 	"unicode/utf8"
 )
@@ -324,13 +326,14 @@ func (c *Command) request() *request {
 	}
 
 	r.method = http.MethodPut
-	r.decode = decodeAs[Entry]
+	r.decode = decodeEntry
+	maps.Copy(r.header, asRows)
 	r.body = encode(struct {
-		Owner  string          `json:"owner,omitempty"`
-		Meta   json.RawMessage `json:"meta,omitempty"`
-		Lease  string          `json:"lease,omitempty"`
-		Guards []guardFields   `json:"guards,omitempty"`
-	}{fields.Owner, fields.Meta, fields.Lease, c.guards})
+		Owner  string        `json:"owner,omitempty"`
+		Lease  string        `json:"lease,omitempty"`
+		Guards []guardFields `json:"guards,omitempty"`
+	}{fields.Owner, fields.Lease, c.guards})
+	r.body = withMeta(r.body, fields.Meta)
 
 	switch {
 	case fields.Takeover:
@@ -344,6 +347,25 @@ func (c *Command) request() *request {
 		r.header.Set(largeMetaHeader, "true")
 	}
 	return r
+}
+
+// withMeta adds metadata to a JSON object. The encoder would check all of it once more.
+func withMeta(object []byte, meta json.RawMessage) []byte {
+	if len(meta) == 0 {
+		return object
+	}
+	if len(object) > len("{}") {
+		object[0] = ','
+	} else {
+		object = object[1:]
+	}
+	return slices.Concat([]byte(`{"meta":`), meta, object)
+}
+
+// mayShareGuards returns whether the command can be in one transaction with others that have the
+// same guards. Those are checked only once, so no command may change their result.
+func (c *Command) mayShareGuards() bool {
+	return !slices.ContainsFunc(c.guards, func(g guardFields) bool { return g.Name == c.fields.Name })
 }
 
 // deletion is the body of a successful deletion.

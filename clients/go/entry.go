@@ -1,9 +1,12 @@
 package quorate
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"net/http"
 	"strconv"
 	"strings"
 	"time"
@@ -98,6 +101,21 @@ func appendRows(entries []Entry, text string) ([]Entry, error) {
 		entries = append(entries, e)
 	}
 	return entries, nil
+}
+
+// asRows asks for entries as rows, whose metadata neither end has to parse. Do not modify it.
+var asRows = http.Header{"Quorate-Rows": {"true"}}
+
+// decodeEntry parses a row, or the JSON that a server may send instead.
+func decodeEntry(body []byte) (any, error) {
+	if bytes.HasPrefix(body, []byte("{")) {
+		return decodeAs[Entry](body)
+	}
+	entries, err := appendRows(nil, string(body))
+	if err != nil || len(entries) != 1 {
+		return nil, cmp.Or(err, errors.New("no entry"))
+	}
+	return &entries[0], nil
 }
 
 // id returns the name, or the member within its group.

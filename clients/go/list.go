@@ -57,7 +57,7 @@ func (c *Client) list(ctx context.Context, path, query string, options []ReadOpt
 		r := readRequest(path, func([]byte) (any, error) { return nil, nil }, options)
 		// Only a server that cannot send whole lists obeys the limit.
 		r.query += "&limit=1000" + query
-		r.header = http.Header{"Quorate-Rows": {"true"}}
+		r.header = asRows.Clone()
 		if slices.Contains(options, WithLargeMeta()) {
 			r.header.Set(largeMetaHeader, "true")
 		}

@@ -47,7 +47,8 @@ func (c *Client) Whereis(ctx context.Context, name string, options ...ReadOption
 	if err := checkIdentifier("name", name); err != nil {
 		return Entry{}, &Error{call: "a lookup", causes: []error{err}}
 	}
-	r := readRequest(key{name: name}.path(), decodeAs[Entry], options)
+	r := readRequest(key{name: name}.path(), decodeEntry, options)
+	r.header = asRows
 	r.name = name
 	r.isShareable = true
 	return c.readEntry(ctx, r)

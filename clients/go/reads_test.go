@@ -51,6 +51,7 @@ func TestALargeValueIsWrittenAndListedOnRequest(t *testing.T) {
 	equal(t, must(c.Names(background, name)).Entries[1].MetaOmitted, true)
 	listed := must(c.Names(background, name, WithLargeMeta())).Entries[1]
 	equal(t, stateOf(listed) == value.State, true)
+	equal(t, must(c.Names(background, name)).Entries[1].MetaOmitted, true)
 }
 
 func TestAListThatIsCutOffIsReadAgainAndNeverReturned(t *testing.T) {

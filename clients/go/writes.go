@@ -52,7 +52,7 @@ func (c *Client) execute(ctx context.Context, command Command, lease *epochs) (E
 	r.lease = cmp.Or(lease, c.heldNames.epochsFor(command.guards))
 	r.isGuarded = len(command.guards) > 0
 	// A batch in ap would reserve no name, and a cause would apply to all commands of a batch.
-	r.isShareable = c.mode == CP && !r.isGuarded && !command.isOverdue
+	r.isShareable = c.mode == CP && command.mayShareGuards() && !command.isOverdue
 	if command.isHarmlessLate(lease != nil) {
 		r.resend = resendInTurn
 	}

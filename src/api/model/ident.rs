@@ -15,14 +15,16 @@
 //! Every type here that implements `Serialize` is [frozen](super#frozen-types), because it is part
 //! of the log, of snapshots or of messages between servers.
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use memchr::memchr2;
 use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
 
 use super::committed;
 
@@ -272,6 +274,8 @@ text_conversions!(Meta, |text| Meta::parse_up_to(text, META_LEN_MAX));
 
 impl Meta {
     const EMPTY: &str = "{}";
+    const NO_OBJECT: IdentError =
+        IdentError::Malformed { what: "metadata", reason: "must be a JSON object" };
 
     /// Returns the empty object, `{}`, without allocating.
     pub fn empty() -> Self {
@@ -306,13 +310,16 @@ impl Meta {
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
+        Self::from_json(serde_json::from_str(text).or(Err(Self::NO_OBJECT))?, len_max)
+    }
 
-        let what = "metadata";
-        if !text.trim_start().starts_with('{') || !is_json(text) {
-            return Err(IdentError::Malformed { what, reason: "must be a JSON object" });
+    /// Works like [`parse_up_to`](Self::parse_up_to) for a text whose syntax has been checked.
+    pub(crate) fn from_json(json: &RawValue, len_max: usize) -> Result<Self, IdentError> {
+        if !json.get().starts_with('{') {
+            return Err(Self::NO_OBJECT);
         }
-        let compact = compact_json(what, text)?;
-        check_len(what, &compact, len_max)?;
+        let compact = compact_json("metadata", json.get())?;
+        check_len("metadata", &compact, len_max)?;
         Ok(Self::committed(&compact))
     }
 
@@ -412,48 +419,58 @@ const UNREADABLE: &str =
 /// without white space, preserving all digits of numbers and the order of keys. `what` names the
 /// value in error messages.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
-    if !is_json(json) {
+    // This does not build the value, which could take 40 times the memory of its text.
+    if serde_json::from_str::<IgnoredAny>(json).is_err() {
         return Err(IdentError::Malformed { what, reason: UNREADABLE });
     }
-    compact_json(what, json)
-}
-
-/// Checks the syntax without building the value, which could take 40 times the memory of its text.
-fn is_json(text: &str) -> bool {
-    serde_json::from_str::<IgnoredAny>(text).is_ok()
+    compact_json(what, json).map(Cow::into_owned)
 }
 
 /// Does the work of [`portable_json`] for a text whose syntax is valid.
-fn compact_json(what: &'static str, json: &str) -> Result<String, IdentError> {
+fn compact_json<'a>(what: &'static str, json: &'a str) -> Result<Cow<'a, str>, IdentError> {
     let reject = |reason| Err(IdentError::Malformed { what, reason });
-    let mut compact = String::with_capacity(json.len());
-    let mut rest = json.trim_ascii_start();
+    let mut compact = String::new();
+    let mut uncopied = 0;
+    let mut at = 0;
     let mut depth = 0_usize;
 
-    // Copy the text one lexeme (a string, a number or a single character) at a time, which drops
-    // the white space and keeps everything else as it was sent.
-    while let Some(first) = rest.chars().next() {
-        let (lexeme, after) = rest.split_at(lexeme_len(first, rest));
+    // Check one lexeme (a string, a number or a single character) at a time. Only the text between
+    // white space is copied, so a text that is compact already is not copied at all.
+    while let Some(first) = json.as_bytes().get(at) {
+        let mut end = at + 1;
         match first {
-            '{' | '[' if depth == JSON_DEPTH_MAX => {
+            b'{' | b'[' if depth == JSON_DEPTH_MAX => {
                 return reject("may nest objects and arrays at most 32 levels deep");
             }
-            '{' | '[' => depth += 1,
-            '}' | ']' => depth = depth.saturating_sub(1),
-            '-' | '0'..='9' if !is_portable_number(lexeme) => {
-                return reject(
-                    "has a number that is too large for a double, or longer than 100 characters \
-                     (30 with an exponent): send it as a string",
-                );
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth = depth.saturating_sub(1),
+            b'-' | b'0'..=b'9' => {
+                let is_part = |byte: &u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
+                end = at + json[at..].bytes().take_while(is_part).count();
+                if !is_portable_number(&json[at..end]) {
+                    return reject(
+                        "has a number that is too large for a double, or longer than 100 \
+                         characters (30 with an exponent): send it as a string",
+                    );
+                }
             }
-            '"' if !is_readable_string(lexeme, after) => return reject(UNREADABLE),
+            b'"' => {
+                let has_escape;
+                (end, has_escape) = string_end(json.as_bytes(), at);
+                let needs_check = has_escape || json.as_bytes()[at + 1] == b'$';
+                if needs_check && !is_readable_string(&json[at..end], &json[end..]) {
+                    return reject(UNREADABLE);
+                }
+            }
+            _ if first.is_ascii_whitespace() => {
+                compact.push_str(&json[uncopied..at]);
+                uncopied = end;
+            }
             _ => {}
         }
-
-        compact.push_str(lexeme);
-        rest = after.trim_ascii_start();
+        at = end;
     }
-    Ok(compact)
+    Ok(if uncopied == 0 { json.into() } else { (compact + &json[uncopied..]).into() })
 }
 
 /// Returns whether a JSON string has no unpaired surrogate, and is not the key that serde_json
@@ -461,35 +478,22 @@ fn compact_json(what: &'static str, json: &str) -> Result<String, IdentError> {
 fn is_readable_string(lexeme: &str, after: &str) -> bool {
     const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 
-    if !lexeme.contains("\\u") && !lexeme.starts_with("\"$") {
-        return true;
-    }
     serde_json::from_str::<String>(lexeme)
         .is_ok_and(|text| text != RESERVED_KEY || !after.trim_ascii_start().starts_with(':'))
 }
 
-/// Returns the length of the string, number or single character at the beginning of a JSON text.
-fn lexeme_len(first: char, text: &str) -> usize {
-    match first {
-        '"' => string_len(text),
-        '-' | '0'..='9' => {
-            text.bytes().take_while(|byte| byte.is_ascii_digit() || b"+-.eE".contains(byte)).count()
+/// Returns the end of the string that begins at `start` in valid JSON, and whether it has a `\u`.
+fn string_end(json: &[u8], start: usize) -> (usize, bool) {
+    let mut has_escape = false;
+    let mut at = start + 1;
+    loop {
+        at += memchr2(b'"', b'\\', &json[at..]).expect("the string ends");
+        if json[at] == b'"' {
+            return (at + 1, has_escape);
         }
-        _ => first.len_utf8(),
+        has_escape |= json[at + 1] == b'u';
+        at += 2;
     }
-}
-
-/// Returns the length of the string at the beginning of a JSON text, including both quotes. An
-/// unterminated string extends to the end of the text.
-fn string_len(text: &str) -> usize {
-    let mut is_escaped = false;
-    for (index, byte) in text.bytes().enumerate().skip(1) {
-        if byte == b'"' && !is_escaped {
-            return index + 1;
-        }
-        is_escaped = byte == b'\\' && !is_escaped;
-    }
-    text.len()
 }
 
 fn is_portable_number(number: &str) -> bool {

@@ -193,6 +193,24 @@ pub fn split_results(body: &[u8], wanted: usize) -> Result<Vec<(u16, &[u8])>, De
     Ok(parts)
 }
 
+/// Splits the response to a batch with `wanted` commands into the responses to batches of one.
+pub fn split_batches(body: &[u8], wanted: usize) -> Result<Vec<Vec<u8>>, DecodeError> {
+    #[derive(Serialize, Deserialize)]
+    struct RawResults<'a> {
+        #[serde(borrow)]
+        results: Vec<&'a RawValue>,
+        revision: &'a RawValue,
+    }
+
+    let RawResults { results, revision } = serde_json::from_slice(body)?;
+    if results.len() != wanted {
+        return Err(DecodeError::Count { wanted, found: results.len() });
+    }
+    let alone =
+        |result| bytes(2 * body.len() / wanted, &RawResults { results: vec![result], revision });
+    Ok(results.into_iter().map(alone).collect())
+}
+
 impl<'a> BatchResultBody<'a> {
     fn from_outcome(mode: Mode, outcome: &'a Outcome) -> Self {
         let status = outcome_status(outcome);

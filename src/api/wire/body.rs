@@ -22,7 +22,7 @@ use serde_json::value::RawValue;
 use super::error::DecodeError;
 use super::json::{NumberText, is_false, rfc3339};
 use crate::model::entry::{Counters, Entry, Holder, UnixMillis};
-use crate::model::ident::{Meta, Mode};
+use crate::model::ident::{LARGE_META_LEN_MAX, Meta, Mode};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner};
 
 /// A name with its owner, or a group with one member.
@@ -185,7 +185,11 @@ impl<'a> EntryBody<'a> {
 
         Ok(Entry {
             holder,
-            meta: if self.meta_omitted { Meta::omitted() } else { self.meta.get().parse()? },
+            meta: if self.meta_omitted {
+                Meta::omitted()
+            } else {
+                Meta::from_json(self.meta, LARGE_META_LEN_MAX)?
+            },
             lease: self.lease.as_ref().map(|id| id.parse()).transpose()?,
             token: self.token.token(mode)?,
             revision: self.revision.revision(mode)?,

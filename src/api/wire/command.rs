@@ -207,7 +207,7 @@ impl JoinBody<'_> {
 
 fn parse_meta(raw: Option<&RawValue>, len_max: usize) -> Result<Meta, InvalidCommand> {
     match raw {
-        Some(raw) => Meta::parse_up_to(raw.get(), len_max).map_err(InvalidCommand::Meta),
+        Some(raw) => Meta::from_json(raw, len_max).map_err(InvalidCommand::Meta),
         None => Ok(Meta::empty()),
     }
 }

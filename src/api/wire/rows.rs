@@ -1,4 +1,4 @@
-//! Entries as *rows*, a compact form for long lists and for the state of a watch.
+//! Entries as *rows*, a compact form for long lists, large entries and the state of a watch.
 //!
 //! A row is one line of values that are separated by tabs. No value can contain a tab or a line
 //! break, so nothing is escaped:
@@ -30,7 +30,8 @@ const ROW_LEN_USUAL: usize = 96;
 
 /// Writes a part of a list. The last part gets the end mark.
 pub fn write(entries: &[Entry], is_last: bool) -> Vec<u8> {
-    let mut text = String::with_capacity(ROW_LEN_USUAL * entries.len() + 1);
+    let len = entries.iter().map(|entry| ROW_LEN_USUAL + entry.meta.size()).sum::<usize>();
+    let mut text = String::with_capacity(len + 1);
     for entry in entries {
         write_row(&mut text, entry);
     }

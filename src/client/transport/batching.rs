@@ -18,7 +18,7 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use parking_lot::Mutex;
-use quorate_api::{Action, Code, FailureOutcome, Mode, Name, Query, batch, read};
+use quorate_api::{Action, Code, FailureOutcome, Guard, GuardBody, Mode, Name, Query, batch, read};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -53,6 +53,8 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 pub(crate) enum Batchable<'a> {
     /// A write of a name or member in `cp`.
     Write(&'a Action),
+    /// A guarded batch of one such write. Writes with the same guards become one transaction.
+    Guarded(&'a [Guard], &'a Action),
     Lookup(Mode, &'a Name),
     /// A `GET /livez`, whose response serves any number of attempts.
     Probe,
@@ -65,6 +67,15 @@ impl<'a> Batchable<'a> {
         is_batchable.then_some(Self::Write(action))
     }
 
+    pub fn guarded(mode: Mode, guards: &'a [Guard], actions: &'a [Action]) -> Option<Self> {
+        // A transaction checks its guards only once, so none of its writes may change their result.
+        let [action] = actions else { return None };
+        let [written, _] = written_key(action)?;
+        let is_unaffected = |guard: &Guard| guard.name().is_some_and(|it| it.as_str() != written);
+        let is_batchable = mode == Mode::Cp && guards.iter().all(is_unaffected);
+        is_batchable.then_some(Self::Guarded(guards, action))
+    }
+
     pub fn query(mode: Mode, query: &'a Query) -> Option<Self> {
         match query {
             Query::Whereis { name, token: None } => Some(Self::Lookup(mode, name)),
@@ -75,7 +86,7 @@ impl<'a> Batchable<'a> {
     /// Returns this attempt's item in the body of a batch.
     fn item(self) -> String {
         match self {
-            Self::Write(action) => {
+            Self::Write(action) | Self::Guarded(_, action) => {
                 Box::<str>::from(batch::command(action).expect("it is no lease command")).into()
             }
             Self::Lookup(_, name) => serde_json::to_string(name.as_str()).expect("a name is text"),
@@ -115,6 +126,8 @@ enum BatchRoute {
         epoch: Option<String>,
         /// The parameter that makes the writes edits, or an empty text.
         edit: String,
+        /// The field `guards`, if the writes are guarded.
+        guards: Option<String>,
     },
     /// `parameters` and `headers` are those of the single lookups, without the timeout.
     Lookup {
@@ -147,7 +160,7 @@ impl QueueKey {
             Batchable::Probe => BatchRoute::Probe,
 
             // A command in a batch has its condition, but would lose any other option.
-            Batchable::Write(_) => {
+            Batchable::Write(_) | Batchable::Guarded(..) => {
                 let is_condition =
                     |text: &str| text.starts_with("token=") || text.starts_with("takeover=");
                 let mut edit = String::new();
@@ -163,7 +176,14 @@ impl QueueKey {
                         return None;
                     }
                 }
-                BatchRoute::Write { epoch, edit }
+
+                let guards = if let Batchable::Guarded(guards, _) = batchable {
+                    let bodies = Vec::from_iter(guards.iter().map(GuardBody::from));
+                    Some(serde_json::to_string(&bodies).expect("a guard is JSON"))
+                } else {
+                    None
+                };
+                BatchRoute::Write { epoch, edit, guards }
             }
         };
 
@@ -175,19 +195,21 @@ impl QueueKey {
 impl BatchRoute {
     fn request(&self, attempts: &[BatchedAttempt], timeout: Duration) -> PreparedRequest {
         let items = Vec::from_iter(attempts.iter().map(|attempt| attempt.item.as_str())).join(",");
-        let post = |mut path: String, parameters: &str, field: &str| {
+        let post = |mut path: String, parameters: &str, fields: &str| {
             request::push_timeout(&mut path, timeout);
-            let body = format!(r#"{{"{field}":[{items}]}}"#);
+            let body = format!("{{{fields}:[{items}]}}");
             PreparedRequest::new(Method::POST, path + parameters, body.into_bytes())
         };
 
         match self {
-            Self::Write { epoch, edit } => {
+            Self::Write { epoch, edit, guards } => {
+                let guards = guards.as_ref().map(|it| format!(r#""guards":{it},"#));
+                let fields = guards.unwrap_or_default() + r#""commands""#;
                 let headers = Vec::from_iter(epoch.clone().map(|epoch| (EPOCH, epoch)));
-                PreparedRequest { headers, ..post("/v1/cp/batch".to_owned(), edit, "commands") }
+                PreparedRequest { headers, ..post("/v1/cp/batch".to_owned(), edit, &fields) }
             }
             Self::Lookup { mode, parameters, headers } => {
-                let request = post(format!("/v1/{mode}/lookup"), parameters, "names");
+                let request = post(format!("/v1/{mode}/lookup"), parameters, r#""names""#);
                 PreparedRequest { headers: headers.clone(), ..request }
             }
             Self::Probe => PreparedRequest::probe(),
@@ -372,10 +394,10 @@ impl BatchQueues {
         let attempt = BatchedAttempt {
             item: batchable.item(),
             key: match batchable {
-                Batchable::Write(it) if !is_edit => {
+                Batchable::Write(it) | Batchable::Guarded(_, it) if !is_edit => {
                     written_key(it).map(|key| key.map(str::to_owned))
                 }
-                Batchable::Write(_) | Batchable::Lookup(..) | Batchable::Probe => None,
+                _ => None,
             },
             deadline,
             connect_timeout: options.connect_timeout,
@@ -466,7 +488,15 @@ impl BatchQueues {
             common => return vec![common.map(Some); count],
         };
 
-        let parts = match batch::split_results(&response.body, count) {
+        let parts = if let BatchRoute::Write { guards: Some(_), .. } = route {
+            let bodies = batch::split_batches(&response.body, count);
+            bodies.map(|bodies| Vec::from_iter(bodies.into_iter().map(|body| (200, body.into()))))
+        } else {
+            let own_part = |(status, body)| (status, response.body.slice_ref(body));
+            batch::split_results(&response.body, count)
+                .map(|it| it.into_iter().map(own_part).collect())
+        };
+        let parts = match parts {
             Ok(parts) => parts,
             Err(reason) => {
                 let cause = Cause::InvalidResponse(format!("status 200: {reason}"));
@@ -478,7 +508,6 @@ impl BatchQueues {
             if status == Code::TooLarge.row().status && matches!(route, BatchRoute::Lookup { .. }) {
                 return Ok(None);
             }
-            let body = response.body.slice_ref(body);
             Ok(Some(Response { status, headers: response.headers.clone(), body, stream: None }))
         };
         parts.into_iter().map(own_response).collect()

@@ -39,7 +39,7 @@ pub(super) const WHOLE: Param = Param::header(
 
 pub(super) const ROWS: Param = Param::header(
     header::ROWS,
-    "With true, return a whole list, or the state of a watch, as rows of tab-separated values.",
+    "With true, return an entry, a whole list or a watch's state as tab-separated rows.",
 );
 
 pub(super) const META: Param =

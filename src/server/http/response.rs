@@ -12,15 +12,17 @@
 //! command was certainly not applied, or that is unknown. That field and the problem's [`Code`]
 //! determine the status, and whether the client may retry.
 
+use std::slice;
+
 use axum::body::{Body, Bytes};
 use axum::http::header::{
     CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
 };
 use axum::http::{Method, Response, StatusCode, Uri};
 use quorate_api::{
-    Action, Code, Entry, FailureOutcome, FailureReason, Group, Mode, NodeId, Outcome, Problem,
-    Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
-    outcome_status, write,
+    Action, Code, Entry, FailureOutcome, FailureReason, Group, HiddenOwner, Mode, NodeId, Outcome,
+    Problem, Provenance, QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease,
+    outcome_status, rows, write,
 };
 use serde::Serialize;
 
@@ -119,9 +121,9 @@ impl HttpRequest {
             let status = outcome_status(outcome);
             match outcome {
                 Outcome::Granted { entry, hides } => {
-                    entry_response(status, entry, write::entry(entry, hides.as_ref()))
+                    self.entry_response(status, entry, hides.as_ref())
                 }
-                Outcome::Held { entry } => entry_response(status, entry, write::entry(entry, None)),
+                Outcome::Held { entry } => self.entry_response(status, entry, None),
                 Outcome::Ended(ended) => json(status, write::ended(*ended)),
                 Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
                     // The response reports the whole TTL as the time that is left.
@@ -178,10 +180,33 @@ impl HttpRequest {
         result: Result<Reply<QueryResult>, QueryFailure>,
     ) -> Response<Body> {
         self.query_response_with(result, |value, revision| match value {
-            QueryResult::Entry(entry) => entry_response(200, entry, write::entry(entry, None)),
+            QueryResult::Entry(entry) => self.entry_response(200, entry, None),
             QueryResult::Rejected(rejection) => self.rejection_response(rejection, None),
             list => json(200, list_body(list, None, revision)),
         })
+    }
+
+    /// Returns a response with one entry, whose revision is the `ETag`. As a row, the entry's
+    /// metadata is copied without being parsed. A row has no column for a hidden owner.
+    fn entry_response(
+        &self,
+        status: u16,
+        entry: &Entry,
+        hides: Option<&HiddenOwner>,
+    ) -> Response<Body> {
+        let wants_row = self.head.headers.get(header::ROWS).is_some_and(|value| value == "true");
+        let mut response = if wants_row && hides.is_none() {
+            typed_response(status, rows::CONTENT_TYPE, rows::write(slice::from_ref(entry), false))
+        } else {
+            json(status, write::entry(entry, hides))
+        };
+
+        let tag = match &entry.revision {
+            Revision::Cp(revision) => ["\"", itoa::Buffer::new().format(*revision), "\""].concat(),
+            Revision::Ap(text) => ["\"", text, "\""].concat(),
+        };
+        response.headers_mut().insert(ETAG, ascii_value(tag));
+        response
     }
 
     /// Returns the response to any read. `build` makes the response if the registry has replied.
@@ -330,18 +355,6 @@ pub(super) fn list_body(page: &QueryResult, group: Option<&Group>, revision: &Re
         (QueryResult::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
         (QueryResult::Entry(_) | QueryResult::Rejected(_), _) => unreachable!("a list was read"),
     }
-}
-
-/// Returns an entry with its revision as the ETag.
-fn entry_response(status: u16, entry: &Entry, body: Vec<u8>) -> Response<Body> {
-    let mut response = json(status, body);
-
-    let tag = match &entry.revision {
-        Revision::Cp(revision) => ["\"", itoa::Buffer::new().format(*revision), "\""].concat(),
-        Revision::Ap(text) => ["\"", text, "\""].concat(),
-    };
-    response.headers_mut().insert(ETAG, ascii_value(tag));
-    response
 }
 
 /// Returns a response with a JSON body.

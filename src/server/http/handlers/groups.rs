@@ -111,7 +111,7 @@ fn membership_route() -> Route {
             TOKEN.with_description("Fail with 412 unless this fencing token is current."),
         ])
         .params(ENTRY_OPTIONS)
-        .params(&[HIDDEN])
+        .params(&[HIDDEN, ROWS])
         .entry_response(200, MEMBERSHIP, "The membership.")
         .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
@@ -133,6 +133,7 @@ fn join_route() -> Route {
         .params(&[GROUP, MEMBER, KEEP_META, JOINS_HIDDEN])
         .params(WRITE_OPTIONS)
         .with_epoch()
+        .params(&[ROWS])
         .optional_body::<JoinBody>()
         .entry_response(201, MEMBERSHIP, "A new membership.")
         .entry_response(200, MEMBERSHIP, "The member had already joined.")

@@ -86,7 +86,7 @@ fn whereis_route() -> Route {
         .named("names", "whereis", "Returns the owner of a name.")
         .params(&[NAME, TOKEN])
         .params(ENTRY_OPTIONS)
-        .params(&[LARGE_META])
+        .params(&[LARGE_META, ROWS])
         .entry_response(200, NAME_ENTRY, "The name and its owner.")
         .problems(&[REGISTRY_FAILURES, ENTRY_REJECTIONS])
 }
@@ -113,7 +113,7 @@ fn register_route() -> Route {
         .body::<RegisterBody>()
         .entry_response(201, NAME_ENTRY, "A new registration.")
         .entry_response(200, NAME_ENTRY, "The same owner and lease already held the name.")
-        .params(&[LARGE_META])
+        .params(&[LARGE_META, ROWS])
         .command_problems(&[
             REGISTRY_FAILURES,
             CONDITION_REJECTIONS,

@@ -55,3 +55,19 @@ async fn a_response_ends_after_a_mebibyte_of_metadata() {
     let body = look_up(&server, json!(vec!["large"; 1_000])).await.json();
     assert_eq!(statuses(&body), [vec![200; 66], vec![413; 934]].concat());
 }
+
+#[tokio::test]
+async fn an_entry_is_one_row_on_request() {
+    let server = Server::start(reference()).await;
+    let as_row = [("Quorate-Rows", "true")];
+    let body = br#"{"owner": "o", "meta": {"a b": [1, "\t"]}}"#;
+    let written = raw::send(server.addr, "PUT", "/v1/cp/names/a", &as_row, body).await;
+    let read = raw::send(server.addr, "GET", "/v1/cp/names/a", &as_row, b"").await;
+
+    assert_eq!((written.status, &written.body), (201, &read.body));
+    assert!(read.body.starts_with("n\ta\to\t"), "{read:?}");
+    assert!(read.body.ends_with("\t{\"a b\":[1,\"\\t\"]}\n"), "{read:?}");
+    assert!(read.header("etag").is_some());
+    let missing = raw::send(server.addr, "GET", "/v1/cp/names/b", &as_row, b"").await;
+    assert_eq!(missing.code(), "not_found");
+}

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Code, Consistency, Mode, Rejection};
+use quorate_api::{Code, Consistency, Guard, Mode, Rejection};
 use quorate_client::{AccessToken, Call, Cause, Client, Error};
+use test_kit::text;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::interceptor::Handling::{Delay, Hold, Ignore, NoSuchRoute, Reset};
@@ -275,5 +276,44 @@ fn h13_only_a_busy_client_prefers_the_leader() {
 
         sleep(SECOND).await;
         assert_eq!(servers_of(&client, &names[..1]).await, [1]);
+    });
+}
+
+#[test]
+fn h13_writes_with_the_same_guards_share_a_transaction_and_have_their_own_results() {
+    with_one_node(async |nodes, test| {
+        let (network, client) = Interceptor::start(nodes, test, Mode::Cp, 1);
+        let lock = client.register("lock", "a").send().await.unwrap().entry;
+        let write_all = async |names: &[String], guard: Guard| {
+            let guards = [guard];
+            network.take_requests();
+            let write = async |name: &String| {
+                let granted =
+                    client.register(name.as_str(), name.as_str()).send_if(&guards).await?;
+                Ok::<_, Error>(granted.entry.holder_text().to_owned())
+            };
+            (join_all(names.iter().map(write)).await, network.take_requests().len())
+        };
+        let held = || Guard::Token(text("lock"), lock.token);
+
+        let free = names("free", 20);
+        let owners = Vec::from_iter(free.iter().cloned().map(Ok));
+        assert_eq!(write_all(&free, held()).await, (owners, 3));
+
+        // One rejection undoes the transaction, whose other writes then succeed alone.
+        client.register("taken-9", "other").send().await.unwrap();
+        let (results, requests) = write_all(&names("taken", 20), held()).await;
+        assert_eq!((results.iter().flatten().count(), requests), (19, 21));
+        let rejection = results[9].as_ref().unwrap_err().rejection();
+        assert!(matches!(rejection, Some(Rejection::NameTaken { .. })));
+
+        // The write that ends the guard is sent alone.
+        let (_, requests) = write_all(&names("job", 20), Guard::Absent(text("job-9"))).await;
+        assert!(requests > 3, "{requests}");
+
+        client.unregister("lock", None).await.unwrap();
+        for result in write_all(&names("late", 20), held()).await.0 {
+            assert!(matches!(result.unwrap_err().rejection(), Some(Rejection::GuardFailed { .. })));
+        }
     });
 }
