@@ -1,7 +1,10 @@
 //! Leases of `cp` over real TCP and disks: a lease with very many entries.
 
+use std::time::Duration;
+
 use quorate_api::{Action, DeleteOutcome, Outcome, Revision};
 
+use crate::internals::raft::Timing;
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call};
 use crate::tests::clusters::raft_leases::{create, execute, id};
@@ -10,7 +13,13 @@ use crate::tests::clusters::raft_leases::{create, execute, id};
 /// revocation returns after the last of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoking_a_large_lease_returns_after_its_last_entry_is_released() {
-    let cluster = Cluster::start(3).await;
+    // The nodes share two threads, so one's long step silences another. That must not cause an
+    // election, which would leave the outcome of a batch unknown.
+    let cluster = Cluster::start_tuned(3, |config| {
+        let [heartbeat, election_min, election_max] = [1, 2, 4].map(Duration::from_secs);
+        config.timing = Timing { heartbeat, election_min, election_max };
+    })
+    .await;
     let node = cluster.leader().await % 3 + 1;
     execute(&cluster, node, create("l", 3_600_000)).await;
     let registry = &cluster.nodes[&node].registry;
