@@ -7,6 +7,7 @@ its servers itself, so it runs this script to get their arguments.
 
 import argparse
 import json
+import os
 import socket
 import sys
 from abc import ABC, abstractmethod
@@ -23,6 +24,19 @@ HOST = "127.0.0.1"
 SERVERS = (1, 2, 3)
 #: The timeout in seconds of a step whose work grows with the catalog or the fleet.
 LOAD_TIMEOUT = 600
+CERTIFICATES = f"""
+key="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
+openssl req -x509 $key -subj /CN=ca -keyout ca.key -out ca.pem
+openssl req -x509 $key -subj /CN=server -CA ca.pem -CAkey ca.key -keyout key.pem -out cert.pem \
+    -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=IP:{HOST}
+"""
+
+
+def make_certificates(box: Sandbox) -> None:
+    """Writes ca.pem, cert.pem and key.pem. This process and its children trust only that CA."""
+    if not (box.dir / "ca.pem").exists():
+        box.run("sh", "-ec", CERTIFICATES)
+    os.environ["SSL_CERT_FILE"] = str(box.dir / "ca.pem")
 
 
 class Ports(NamedTuple):
@@ -41,6 +55,9 @@ class Servers(ABC):
 
     PROGRAM: str
     VERSION_ARGUMENTS = ["--version"]
+    SCHEME = "http"
+    #: The access token or the password that clients need, if any.
+    secret = ""
 
     def __init__(self, box: Sandbox, *flags: str, route: Callable[[int], int] = int) -> None:
         """`route` returns the port through which the other servers reach a server's port."""
@@ -64,9 +81,12 @@ class Servers(ABC):
         ports = self._ports
         until(f"all servers of {self.PROGRAM} serve", lambda: all(map(self.serves, ports)))
         self.port: int = until("a leader", lambda: next(filter(self.leads, ports), None))
-        self.url = f"http://{HOST}:{self.port}"
+        self.url = self.url_of(self.port)
         #: The URLs of all servers, beginning with the leader's.
-        self.urls = [self.url, *(f"http://{HOST}:{port}" for port in ports if port != self.port)]
+        self.urls = [self.url, *(self.url_of(port) for port in ports if port != self.port)]
+
+    def url_of(self, port: int) -> str:
+        return f"{self.SCHEME}://{HOST}:{port}"
 
     @classmethod
     def configure(cls, nodes: dict[int, Ports], directory: Path) -> list[list[str]]:
@@ -103,10 +123,11 @@ class Quorate(Servers):
         ]
 
     def serves(self, port: int) -> bool:
-        return bool(http(f"http://{HOST}:{port}/readyz").status == 200)
+        return bool(http(f"{self.url_of(port)}/readyz").status == 200)
 
     def leads(self, port: int) -> bool:
-        status = http(f"http://{HOST}:{port}/v1/cluster").json()
+        headers = {"Authorization": f"Bearer {self.secret}"} if self.secret else {}
+        status = http(f"{self.url_of(port)}/v1/cluster", headers=headers).json()
         return bool(status and status["quorum"] and status["leader"] == status["node"])
 
     def log_index(self) -> int:
@@ -131,13 +152,44 @@ class Etcd(Servers):
         ]
 
     def serves(self, port: int) -> bool:
-        return bool(http(f"http://{HOST}:{port}/health").status == 200)
+        return bool(http(f"{self.url_of(port)}/health").status == 200)
 
     def leads(self, port: int) -> bool:
-        return b"\netcd_server_is_leader 1" in http(f"http://{HOST}:{port}/metrics").body
+        return b"\netcd_server_is_leader 1" in http(f"{self.url_of(port)}/metrics").body
 
     def log_index(self) -> int:
         return int(http(f"{self.url}/v3/maintenance/status", "POST", {}).json()["raftIndex"])
+
+
+class SecureQuorate(Quorate):
+    """Servers whose clients need TLS and an access token."""
+
+    SCHEME = "https"
+
+    def __init__(self, box: Sandbox, *flags: str) -> None:
+        make_certificates(box)
+        line = box.run("quorate", "credential", "new", "app", "--write=", "--output=token").stdout
+        self.secret = (box.dir / "token").read_text().strip()
+        credentials = f"--initial-credentials={box.write('credentials', line)}"
+        super().__init__(box, *flags, "--tls-cert=cert.pem", "--tls-key=key.pem", credentials)
+
+
+class SecureEtcd(Etcd):
+    """Servers whose clients need TLS, and the password of the user root."""
+
+    SCHEME = "https"
+    secret = "password"
+
+    def __init__(self, box: Sandbox) -> None:
+        make_certificates(box)
+        super().__init__(box, "--cert-file=cert.pem", "--key-file=key.pem")
+        for command in f"user add root:{self.secret}", "user grant-role root root", "auth enable":
+            box.run("etcdctl", f"--endpoints={self.url}", *command.split())
+
+    @staticmethod
+    def arguments(node: int, nodes: dict[int, Ports], data: Path) -> list[str]:
+        plain = Etcd.arguments(node, nodes, data)
+        return [each.replace("client-urls=http:", "client-urls=https:") for each in plain]
 
 
 class ZooKeeper(Servers):

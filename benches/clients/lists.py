@@ -4,6 +4,7 @@ A call is repeated on a client that is already connected, and its figure is the 
 """
 
 import functools
+import itertools
 import json
 import subprocess
 import time
@@ -35,21 +36,26 @@ class Listed(NamedTuple):
         return f"{self.length:,} names{values}"
 
 
-@functools.cache
-def fill(systems: Systems, lists: tuple[Listed, ...]) -> None:
-    """Writes the same names to both systems. A value of etcd has the owner and the metadata."""
+def write(systems: Systems, system: str, listed: Listed) -> None:
+    """Writes the names to one system. A value of etcd has the owner and the metadata."""
+    meta = {"meta": {"data": "x" * listed.value_bytes}} if listed.value_bytes else {}
+    value = OWNER + "".join(map(json.dumps, meta.values()))
     with systems.etcd.client() as etcd:
-        for listed in lists:
-            meta = {"meta": {"data": "x" * listed.value_bytes}} if listed.value_bytes else {}
-            value = OWNER + "".join(map(json.dumps, meta.values()))
-
-            # A transaction of etcd has at most 128 operations.
-            for first in range(0, listed.length, 125):
-                numbers = range(first, min(first + 125, listed.length))
-                names = [f"{listed.prefix}{number}" for number in numbers]
+        # A transaction of etcd has at most 128 operations.
+        for first in range(0, listed.length, 125):
+            numbers = range(first, min(first + 125, listed.length))
+            names = [f"{listed.prefix}{number}" for number in numbers]
+            if system == "etcd":
                 etcd.transaction([], [etcd.transactions.put(name, value) for name in names], [])
+            else:
                 commands = [{"register": {"name": name, "owner": OWNER, **meta}} for name in names]
                 post(f"{systems.quorate.url}/v1/cp/batch?timeout_ms=30000", {"commands": commands})
+
+
+@functools.cache
+def fill(systems: Systems, lists: tuple[Listed, ...]) -> None:
+    for system, listed in itertools.product(("etcd", "quorate"), lists):
+        write(systems, system, listed)
 
     # Large transactions grow a buffer that some versions of etcd then copy for every request.
     systems.etcd.restart()
@@ -149,3 +155,19 @@ def print_quorate(systems: Systems, listed: Listed) -> float:
 def print_etcd(systems: Systems, listed: Listed) -> float:
     flags = [f"--endpoints={systems.etcd.url}"]
     return print_list(listed, "etcdctl", "get", "--prefix", listed.prefix, *flags)
+
+
+def delete(systems: Systems, system: str, listed: Listed) -> float:
+    """Writes the names again, and times one command that deletes them."""
+    write(systems, system, listed)
+    if system == "etcd":
+        command = ["etcdctl", "del", "--prefix", listed.prefix, f"--endpoints={systems.etcd.url}"]
+    else:
+        command = ["quorate", "unregister", f"--prefix={listed.prefix}", "--mode=cp"]
+        command += [f"--endpoints={systems.quorate.url}"]
+
+    began = time.perf_counter()
+    output = systems.box.run(*command).stdout
+    took = time.perf_counter() - began
+    assert str(listed.length) in output.replace(",", "").split(), output
+    return 1000 * took

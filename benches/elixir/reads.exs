@@ -33,7 +33,6 @@
 
 defmodule Reads do
   @rounds 7
-  @goal 1.5
 
   @spec run([String.t()], pos_integer, pos_integer, binary) :: :ok
   def run(urls, count, round_ms, echo_code) do
@@ -42,20 +41,19 @@ defmodule Reads do
     {:ok, _} = Quorate.start_link([name: Linearizable] ++ options)
     fill(Linearizable, places)
 
-    IO.puts("\n| #{count} names | µs | peer | µs | ratio | |\n|---|--:|---|--:|--:|---|")
     names = for {_place, processes} <- places, {name, _, _} <- processes, do: name
     [time] = compare([&Quorate.whereis_name({Linearizable, &1})], names, round_ms)
-    IO.puts("| `cp`: a linearizable lookup | #{Float.round(time, 1)} | | | | |")
+    IO.puts("| Elixir: a linearizable lookup, #{count} names | µs | #{round(time)} | | | |")
 
     if Code.ensure_loaded?(Quorate.Table) do
       {:ok, _} = Quorate.start_link([name: AP, mode: :ap] ++ options)
       {:ok, _} = Quorate.start_link([name: CP, local_reads: true] ++ options)
       fill(AP, places)
-      for client <- [AP, CP], place <- places, do: measure_local(client, place, round_ms)
+      for client <- [AP, CP], place <- places, do: measure_local(client, place, count, round_ms)
     end
 
     {:ok, _} = Quorate.start_link([name: Fresh] ++ options)
-    IO.puts("\n1,000 linearizable lookups have opened #{connections(Fresh, names)} connections.")
+    IO.puts(:stderr, "1,000 lookups opened #{connections(Fresh, names)} connections.")
   end
 
   defp start_processes(count, _echo_code) when count > 1_000 do
@@ -108,7 +106,7 @@ defmodule Reads do
 
   defp text(name), do: Quorate.Name.text(name)
 
-  defp measure_local(client, {place, processes}, round_ms) do
+  defp measure_local(client, {place, processes}, count, round_ms) do
     {config, _name} = Quorate.Key.split({client, nil})
     names = for {name, _, _} <- processes, do: name
 
@@ -118,19 +116,19 @@ defmodule Reads do
     |> Task.async_stream(&Quorate.whereis_name({client, &1}), max_concurrency: 16, timeout: 60_000)
     |> Stream.run()
 
-    label = "`#{config.mode}`, on #{if place == :here, do: "this", else: "another"} node"
+    node = if place == :here, do: "this", else: "another"
+    label = "on #{node} node, #{count} names in `#{config.mode}`"
     call = &(:pong = GenServer.call(&1, :ping))
     calls = [&call.({:via, Quorate, {client, &1}}), &call.({:global, &1})]
-    print("#{label}: a call through a name", "`:global`", compare(calls, names, round_ms))
+    print("a call through a name #{label}", "`:global`", compare(calls, names, round_ms))
     lists = [&Quorate.members({client, &1}), &:pg.get_members/1]
-    print("#{label}: a list of 50 members", "`pg`", compare(lists, [place], round_ms))
+    print("a list of 50 members #{label}", "`pg`", compare(lists, [place], round_ms))
   end
 
   defp print(title, peer, [ours, theirs]) do
-    ratio = ours / theirs
-    [ours, theirs, shown] = Enum.map([ours, theirs, ratio], &Float.round(&1, 2))
-    verdict = if ratio > @goal, do: "misses #{@goal}"
-    IO.puts("| #{title} | #{ours} | #{peer} | #{theirs} | #{shown} | #{verdict} |")
+    figures = [ours, theirs, theirs / ours]
+    [ours, theirs, ratio] = Enum.map(figures, &:erlang.float_to_binary(&1, decimals: 2))
+    IO.puts("| Elixir: #{title} | µs | #{ours} | #{peer} #{theirs} | #{ratio} × | |")
   end
 
   # Returns the µs of each function.

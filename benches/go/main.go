@@ -5,6 +5,8 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"encoding/json"
 	"flag"
 	"fmt"
 	"log/slog"
@@ -35,7 +37,9 @@ const (
 var (
 	system    = flag.String("system", "quorate", "quorate or etcd")
 	endpoints = flag.String("endpoints", "", "the servers' URLs, separated by commas")
-	workload  = flag.String("workload", "lookups", "lookups, registrations, handovers, list or copy")
+	workload  = flag.String("workload", "lookups", "one of the cases in main")
+	secret    = flag.String("secret", "", "an access token, or the password of etcd's user root")
+	size      = flag.Int("size", 0, "the bytes of a value, or the number of watches")
 	listed    = flag.String("listed", "", "the prefix of a list or copy")
 	count     = flag.Int("count", 0, "the number of names under that prefix, which count from 0")
 	callers   = flag.Int("callers", 1, "the number of goroutines")
@@ -52,6 +56,14 @@ type client interface {
 	// register writes a name that has to be free.
 	register(name string)
 	lookUp(name string) (owner string)
+	// put writes a JSON object whether the name is free or not, and get returns its length.
+	put(name string, value []byte)
+	get(name string) int
+	// guardedBy registers a name, and returns a function that writes others in one transaction,
+	// provided that this name has kept its owner.
+	guardedBy(lock string) (write func(names []string, value []byte))
+	// watch calls notify once the watch is open, and then for each change of a name.
+	watch(name string, notify func())
 	// newLock returns a function that acquires a lock, always under the same lease.
 	newLock(name string) (acquire func() (release func()))
 	// list reads all names under a prefix, and returns their number.
@@ -74,6 +86,20 @@ func main() {
 		operations = slices.Repeat([]func(){lookUp(connect(urls))}, *callers)
 	case "registrations":
 		operations = slices.Repeat([]func(){register(connect(urls))}, *callers)
+	case "guarded", "transactions":
+		write := connect(urls).guardedBy(prefix + "lock")
+		for caller := range *callers {
+			operations = append(operations, writeGuarded(write, caller))
+		}
+	case "reads":
+		operations = slices.Repeat([]func(){get(connect(urls))}, *callers)
+	case "writes":
+		c := connect(urls)
+		for caller := range *callers {
+			operations = append(operations, put(c, fmt.Sprint(prefix, caller), *size))
+		}
+	case "watches":
+		operations = []func(){reachWatches(connect(urls))}
 	case "handovers":
 		for range *callers {
 			operations = append(operations, takeTurn(connect(urls)))
@@ -105,6 +131,63 @@ func lookUp(c client) func() {
 func register(c client) func() {
 	var sequence atomic.Int64
 	return func() { c.register(fmt.Sprint(prefix, sequence.Add(1))) }
+}
+
+// newValues returns a function that returns a JSON object of about this size, which differs from
+// the previous one. It looks like a configuration, with many short strings.
+func newValues(size int) func() []byte {
+	value := []byte(`{"version":"0000000000","denied":[""`)
+	for len(value) < size-20 {
+		value = fmt.Appendf(value, `,"10.%d.%d.%d"`, rand.N(256), rand.N(256), rand.N(256))
+	}
+	value = append(value, "]}"...)
+	version := 0
+	return func() []byte {
+		version++
+		copy(value[len(`{"version":"`):], fmt.Sprintf("%010d", version))
+		return value
+	}
+}
+
+func put(c client, name string, size int) func() {
+	next := newValues(size)
+	return func() { c.put(name, next()) }
+}
+
+func get(c client) func() {
+	value := newValues(*size)()
+	c.put(prefix, value)
+	return func() {
+		if c.get(prefix) != len(value) {
+			panic("a value has another length")
+		}
+	}
+}
+
+func writeGuarded(write func([]string, []byte), caller int) func() {
+	names := make([]string, map[string]int{"guarded": 1, "transactions": 10}[*workload])
+	for index := range names {
+		names[index] = fmt.Sprint(prefix, caller, "/", index)
+	}
+	next := newValues(0)
+	return func() { write(names, next()) }
+}
+
+// reachWatches returns an operation that writes a name, and waits until all watches have seen that.
+func reachWatches(c client) func() {
+	var waiting sync.WaitGroup
+	waiting.Add(*size)
+	for range *size {
+		go c.watch(prefix, waiting.Done)
+	}
+	waiting.Wait()
+
+	write := put(c, prefix, 0)
+	return func() {
+		waiting.Add(*size)
+		write()
+		waiting.Wait()
+	}
 }
 
 func list(c client) func() {
@@ -193,7 +276,7 @@ type quorateClient struct{ *quorate.Client }
 
 func newQuorate(urls []string) client {
 	// etcd's client has no timeout, so a stall lowers its figure instead of ending the run.
-	config := quorate.Config{Endpoints: urls, Timeout: 20 * time.Second}
+	config := quorate.Config{Endpoints: urls, Credential: *secret, Timeout: 20 * time.Second}
 	return quorateClient{must(quorate.New(config))}
 }
 
@@ -203,6 +286,37 @@ func (c quorateClient) register(name string) {
 
 func (c quorateClient) lookUp(name string) string {
 	return must(c.Whereis(ctx, name)).Owner
+}
+
+func (c quorateClient) put(name string, value []byte) {
+	must(c.Register(ctx, name, owner, quorate.LargeMeta(json.RawMessage(value))))
+}
+
+func (c quorateClient) get(name string) int {
+	return len(must(c.Whereis(ctx, name)).Meta)
+}
+
+func (c quorateClient) guardedBy(lock string) func([]string, []byte) {
+	guard := must(c.Campaign(ctx, lock, owner)).Guard()
+	return func(names []string, value []byte) {
+		meta := quorate.Meta(json.RawMessage(value))
+		if len(names) == 1 {
+			must(c.Register(ctx, names[0], owner, meta, guard))
+			return
+		}
+		var commands []quorate.Command
+		for _, name := range names {
+			commands = append(commands, quorate.RegisterCommand(name, owner, meta))
+		}
+		must(c.Commit(ctx, []quorate.Guard{guard}, commands...))
+	}
+}
+
+func (c quorateClient) watch(name string, notify func()) {
+	for update, err := range c.Watch(ctx, quorate.Filter{Names: []string{name}}) {
+		must(update, err)
+		notify()
+	}
 }
 
 func (c quorateClient) newLock(name string) func() func() {
@@ -227,7 +341,11 @@ func (c quorateClient) loadCopy(prefix, name string) string {
 type etcdClient struct{ *clientv3.Client }
 
 func newEtcd(urls []string) client {
-	return etcdClient{must(clientv3.New(clientv3.Config{Endpoints: urls}))}
+	config := clientv3.Config{Endpoints: urls}
+	if *secret != "" {
+		config.Username, config.Password, config.TLS = "root", *secret, &tls.Config{}
+	}
+	return etcdClient{must(clientv3.New(config))}
 }
 
 func (c etcdClient) register(name string) {
@@ -239,6 +357,35 @@ func (c etcdClient) register(name string) {
 
 func (c etcdClient) lookUp(name string) string {
 	return string(must(c.Get(ctx, name)).Kvs[0].Value)
+}
+
+func (c etcdClient) put(name string, value []byte) {
+	must(c.Put(ctx, name, string(value)))
+}
+
+func (c etcdClient) get(name string) int {
+	return len(must(c.Get(ctx, name)).Kvs[0].Value)
+}
+
+func (c etcdClient) guardedBy(lock string) func([]string, []byte) {
+	revision := must(c.Put(ctx, lock, owner)).Header.Revision
+	isHeld := clientv3.Compare(clientv3.CreateRevision(lock), "=", revision)
+	return func(names []string, value []byte) {
+		var writes []clientv3.Op
+		for _, name := range names {
+			writes = append(writes, clientv3.OpPut(name, string(value)))
+		}
+		if !must(c.Txn(ctx).If(isHeld).Then(writes...).Commit()).Succeeded {
+			panic("a guard has failed")
+		}
+	}
+}
+
+func (c etcdClient) watch(name string, notify func()) {
+	for response := range c.Watch(ctx, name, clientv3.WithCreatedNotify()) {
+		must(0, response.Err())
+		notify()
+	}
 }
 
 func (c etcdClient) newLock(name string) func() func() {
