@@ -12,8 +12,9 @@
 //! - `starts`: the command is a server, which must print its output before the next command runs.
 //! - `takes a moment`: the commands are retried until their output matches.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -314,7 +315,7 @@ impl Run {
 
     /// Runs a page. It must have at least `least` commands, so that none is skipped by mistake.
     #[track_caller]
-    fn page(mut self, page: &str, least: usize, server_flags: &[&str]) {
+    fn page(mut self, page: &str, least: usize, server_flags: &[&str]) -> Self {
         let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
         let mut count = 0;
         for block in blocks(&text) {
@@ -329,6 +330,41 @@ impl Run {
             &self.streams.iter().map(|stream| self.wait_for(stream)).collect::<String>();
         assert!(self.differences.is_empty(), "{page}:\n{}", self.differences);
         assert!(count >= least, "only {count} commands of {page} were run");
+        self
+    }
+
+    /// Stops the page's servers, and repeats its commands that write a backup or an access token.
+    /// Each has to fail, and to leave all files as they are, with its own file private.
+    #[track_caller]
+    fn assert_files_survive_an_outage(mut self, page: &str) {
+        self.streams.clear();
+        let files = || {
+            let paths = fs::read_dir(self.dir.path()).unwrap().map(|file| file.unwrap().path());
+            BTreeMap::from_iter(paths.map(|path| (path.clone(), fs::read(path).ok())))
+        };
+        let before = files();
+
+        let text = fs::read_to_string(root().join(page)).unwrap();
+        let mut count = 0;
+        for DocCommand { command, .. } in blocks(&text).into_iter().flat_map(|it| it.commands) {
+            let output = command.split_once("--output ").map(|(_, rest)| rest);
+            let backup = command.strip_prefix("quorate backup ").filter(|it| !it.starts_with('-'));
+            let Some(file) = output.or(backup).and_then(|rest| rest.split(' ').next()) else {
+                continue;
+            };
+            count += 1;
+
+            let endpoint = format!("127.0.0.1:{}", self.port);
+            let done = self.shell(&command).env("QUORATE_ENDPOINTS", endpoint).output().unwrap();
+            assert!(!done.status.success(), "{command}");
+            assert!(files() == before, "{command} has changed a file");
+            assert_eq!(
+                fs::metadata(self.dir.path().join(file)).unwrap().mode() & 0o77,
+                0,
+                "{file}"
+            );
+        }
+        assert!(count > 0, "{page} writes no such file");
     }
 }
 
@@ -474,13 +510,22 @@ fn the_page_on_changing_servers_works_as_printed() {
 
 #[test]
 fn the_page_on_backups_works_as_printed() {
-    on_fresh_cluster("docs/operations/backups.md", 3);
+    let page = "docs/operations/backups.md";
+    let dir = temporary();
+    let cluster = Dev::start(&dir, free_ports(), &[]);
+    cluster.says("Ctrl-C stops the cluster");
+    let run = Run::new(cluster.port).page(page, 3, &[]);
+    let port = cluster.port;
+    drop(cluster);
+    until("the servers have stopped", || http(port, "GET", "/livez", "").is_err());
+    run.assert_files_survive_an_outage(page);
 }
 
 #[test]
 fn the_page_of_security_works_as_printed() {
     if !lacks("curl") && !lacks("openssl") {
-        Run::new(free_ports()).page("docs/operations/security.md", 11, &[]);
+        let page = "docs/operations/security.md";
+        Run::new(free_ports()).page(page, 11, &[]).assert_files_survive_an_outage(page);
     }
 }
 
