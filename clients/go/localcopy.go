@@ -47,7 +47,7 @@ func (c *Client) LocalCopy(ctx context.Context, filter Filter) (*LocalCopy, erro
 // startCopy returns an empty copy, and a channel that is closed at its first state or failure.
 func (c *Client) startCopy(filter Filter) (local *LocalCopy, hasState <-chan struct{}) {
 	local = &LocalCopy{
-		watcher: c.newWatcher(filter.query()),
+		watcher: c.newWatcher(filter.clone()),
 		stopped: make(chan struct{}),
 		changed: make(chan struct{}),
 	}

@@ -170,7 +170,9 @@ type claim struct {
 	// ticks, so that a pause of the whole process does not make the handler look stuck.
 	overtime time.Duration
 	// hadNotice is true if the shard was still owned after noticeMin of overtime.
-	hadNotice   bool
+	hadNotice bool
+	// isLate is true once the handler has outlasted its grace period, or its notice and its lease.
+	isLate      bool
 	isReleasing bool
 }
 
@@ -475,11 +477,9 @@ func (w *worker) countOvertime() {
 		c.overtime += stepPeriod
 
 		// After a yield, the lease may end first, and another worker is about to get the shard.
-		if c.held.Owned().Err() == nil {
-			c.hadNotice = c.overtime >= noticeMin
-		} else if c.hadNotice {
-			c.overtime += w.pool.Grace
-		}
+		isOwned := c.held.Owned().Err() == nil
+		c.hadNotice = c.hadNotice || (isOwned && c.overtime >= noticeMin)
+		c.isLate = c.overtime > w.pool.Grace || (c.hadNotice && !isOwned)
 		if w.isStuck(c) {
 			stuck := fmt.Errorf("%w: that of shard %d has not returned within %v after its "+
 				"context ended, or before its lease did, so let this process exit", ErrHandlerStuck, c.index, w.pool.Grace)
@@ -490,7 +490,7 @@ func (w *worker) countOvertime() {
 }
 
 func (w *worker) isStuck(c *claim) bool {
-	return c.isRunning() && c.overtime > w.pool.Grace
+	return c.isRunning() && c.isLate
 }
 
 func (w *worker) areAllStuck() bool {

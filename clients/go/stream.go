@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"sync"
 	"time"
 )
 
@@ -31,11 +32,20 @@ type stream struct {
 	lines  *bufio.Scanner
 }
 
+// event does not change once it has been read, because several watches may get it.
 type event struct {
 	name string
 	// id is empty unless this event has one.
 	id   string
 	data []byte
+
+	parseOnce sync.Once
+	body      eventBody
+	parseErr  error
+}
+
+func decodeNoStream([]byte) (any, error) {
+	return nil, errors.New("no stream")
 }
 
 // openStream sends a request whose response is a stream, which lasts until ctx is cancelled. The
@@ -84,15 +94,15 @@ func (st *stream) Read(buffer []byte) (int, error) {
 }
 
 // next returns the next whole event. A failure ends the stream.
-func (st *stream) next() (event, *failure) {
-	var e event
+func (st *stream) next() (*event, *failure) {
+	e := &event{}
 	for st.lines.Scan() {
 		line := st.lines.Bytes()
 		if len(line) == 0 {
 			if e.name != "" {
 				return e, nil
 			}
-			e = event{}
+			e = &event{}
 			continue
 		}
 
@@ -107,14 +117,20 @@ func (st *stream) next() (event, *failure) {
 			e.data = append(append(e.data, value...), '\n')
 		}
 		if len(e.data) > eventBytesMax {
-			return e, st.fail(errors.New("an event is too large for a server of Quorate"))
+			return nil, st.fail(errors.New("an event is too large for a server of Quorate"))
 		}
 	}
 
 	if err := st.lines.Err(); err != nil {
-		return e, st.fail(st.server.explain(st.ctx, err))
+		return nil, st.fail(st.server.explain(st.ctx, err))
 	}
-	return e, st.fail(errors.New("the server has ended the stream"))
+	return nil, st.fail(errors.New("the server has ended the stream"))
+}
+
+// close closes the connection, and frees the buffer.
+func (st *stream) close() {
+	st.abort(nil)
+	st.lines = nil
 }
 
 func (st *stream) fail(err error) *failure {

@@ -1,6 +1,7 @@
 package quorate
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -107,8 +108,9 @@ func (s *server) exchange(
 // receive reads and parses the rest of a response.
 func (s *server) receive(ctx context.Context, head *http.Response, r *request) *response {
 	defer head.Body.Close()
-	body, err := io.ReadAll(http.MaxBytesReader(nil, head.Body, responseBytesMax))
-	if err != nil {
+	var body bytes.Buffer
+	body.Grow(int(min(max(head.ContentLength, 0), responseBytesMax)) + bytes.MinRead)
+	if _, err := body.ReadFrom(http.MaxBytesReader(nil, head.Body, responseBytesMax)); err != nil {
 		return s.failed(s.explain(ctx, err), true)
 	}
 
@@ -118,7 +120,7 @@ func (s *server) receive(ctx context.Context, head *http.Response, r *request) *
 	if r.decode == nil {
 		return &response{server: s}
 	}
-	return s.parse(head, body, r)
+	return s.parse(head, body.Bytes(), r)
 }
 
 // explain returns the reason for a broken attempt. Unless the caller has cancelled the attempt, it

@@ -9,6 +9,7 @@ import (
 	"math"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -24,6 +25,15 @@ type Filter struct {
 	NamePrefixes  []string
 	Groups        []string
 	GroupPrefixes []string
+}
+
+func (f Filter) clone() Filter {
+	return Filter{
+		Names:         slices.Clone(f.Names),
+		NamePrefixes:  slices.Clone(f.NamePrefixes),
+		Groups:        slices.Clone(f.Groups),
+		GroupPrefixes: slices.Clone(f.GroupPrefixes),
+	}
 }
 
 func (f Filter) query() string {
@@ -80,13 +90,14 @@ type Update struct {
 // or after any failover in the mode ap, it reads the state again, and reports the differences. It
 // reports an entry that is missing at an unsure server only once a sure server lacks it too.
 //
-// Metadata above 16 KiB is omitted; see [Entry.MetaOmitted].
+// Metadata above 16 KiB is omitted; see [Entry.MetaOmitted]. Many watches of one client share a
+// connection, and a slow one delays no other.
 //
 // The sequence ends with one error: that of the context, or a rejection that waiting cannot fix.
 func (c *Client) Watch(ctx context.Context, filter Filter) iter.Seq2[Update, error] {
-	query := filter.query()
+	filter = filter.clone()
 	return func(yield func(Update, error) bool) {
-		w := c.newWatcher(query)
+		w := c.newWatcher(filter)
 		w.report = func(update Update) bool { return yield(update, nil) }
 		if err := w.run(ctx); err != nil {
 			yield(Update{}, err)
@@ -97,7 +108,7 @@ func (c *Client) Watch(ctx context.Context, filter Filter) iter.Seq2[Update, err
 // watcher follows a filter through any number of streams.
 type watcher struct {
 	client *Client
-	query  string
+	filter Filter
 	// report passes on an update, and returns false to end the watch.
 	report func(Update) bool
 
@@ -108,6 +119,8 @@ type watcher struct {
 	failures failures
 	// hasWarned is true once the current outage has been logged.
 	hasWarned bool
+	// wasDropped is true once a shared stream has dropped the watch, which then keeps its own.
+	wasDropped bool
 
 	// position is where the next stream continues. It is empty if the state has to be read.
 	position string
@@ -124,11 +137,11 @@ type watcher struct {
 	currentUntil atomic.Int64
 }
 
-func (c *Client) newWatcher(query string) *watcher {
+func (c *Client) newWatcher(filter Filter) *watcher {
 	first := c.servers.preferred.Load()
 	return &watcher{
 		client:  c,
-		query:   query,
+		filter:  filter,
 		cursor:  cursor{servers: c.servers, current: first},
 		working: first,
 		view:    view{byGroup: map[string]map[string]*Entry{}, heldBack: map[key]struct{}{}},
@@ -165,6 +178,11 @@ func (w *watcher) run(ctx context.Context) error {
 		}
 		if ctx.Err() != nil {
 			break
+		}
+
+		if f.err == errDropped {
+			w.wasDropped = true
+			continue
 		}
 
 		// In ap, only the process that has issued a position can resume from it.
@@ -215,9 +233,9 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 		}
 	}
 
-	r := &request{method: http.MethodGet, path: "watch", query: w.query}
+	r := &request{method: http.MethodGet, path: "watch", query: w.filter.query()}
+	r.decode = decodeNoStream
 	r.header = http.Header{"Quorate-Heartbeats": {"true"}, "Quorate-Rows": {"true"}}
-	r.decode = func([]byte) (any, error) { return nil, errors.New("no stream") }
 	if w.position == "" {
 		r.query += "&initial=true"
 	} else {
@@ -228,13 +246,18 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 		return f
 	}
 
+	s.watches.Add(1)
+	defer s.watches.Add(-1)
+	next := st.next
+	mayMove := !w.wasDropped
+
 	w.failures = failures{}
 	w.state = nil
 	w.lag = lagMeter{}
 	stopSearch := func() {}
 	defer func() { stopSearch() }()
 	for {
-		e, f := st.next()
+		e, f := next()
 		if f != nil {
 			return f
 		}
@@ -262,6 +285,17 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 			return st.fail(errStopped)
 		}
 		w.publishCurrency()
+
+		// These two positions are recent, so that the history still has what follows them.
+		if mayMove && w.position != "" && (e.name == "synced" || e.name == "progress") {
+			mayMove = false
+			if sub := c.subscribe(ctx, s, w.filter, w.position); sub != nil {
+				defer sub.cancel()
+				st.close()
+				next = func() (*event, *failure) { return sub.next(ctx) }
+				w.lag = lagMeter{}
+			}
+		}
 	}
 }
 
@@ -273,26 +307,38 @@ func (w *watcher) publishCurrency() {
 	}
 }
 
+// eventBody has the fields of all kinds of events.
+type eventBody struct {
+	Entries []Entry `json:"entries"`
+	Changes []struct {
+		Kind   string `json:"kind"`
+		Entry  Entry  `json:"entry"`
+		Reason string `json:"reason"`
+	} `json:"changes"`
+	Quorum *bool `json:"quorum"`
+	heartbeat
+}
+
+// parse decodes an event once for all of its watches. Each gets its own copy of the changes. A
+// state is never shared.
+func (e *event) parse() (eventBody, error) {
+	e.parseOnce.Do(func() {
+		switch e.name {
+		case "rows":
+			text := string(e.data)
+			e.body.Entries, e.parseErr = appendRows(make([]Entry, 0, strings.Count(text, "\n")), text)
+		case "state", "change", "progress", "heartbeat":
+			e.parseErr = json.Unmarshal(e.data, &e.body)
+		}
+	})
+	body := e.body
+	body.Changes = slices.Clone(body.Changes)
+	return body, e.parseErr
+}
+
 // handle applies one event to the view. An error ends the stream.
-func (w *watcher) handle(ctx context.Context, e event) error {
-	var body struct {
-		Entries []Entry `json:"entries"`
-		Changes []struct {
-			Kind   string `json:"kind"`
-			Entry  Entry  `json:"entry"`
-			Reason string `json:"reason"`
-		} `json:"changes"`
-		Quorum *bool `json:"quorum"`
-		heartbeat
-	}
-	var err error
-	switch e.name {
-	case "rows":
-		text := string(e.data)
-		body.Entries, err = appendRows(make([]Entry, 0, strings.Count(text, "\n")), text)
-	case "state", "change", "progress", "heartbeat":
-		err = json.Unmarshal(e.data, &body)
-	}
+func (w *watcher) handle(ctx context.Context, e *event) error {
+	body, err := e.parse()
 	if err != nil {
 		return fmt.Errorf("the event %s is invalid: %w", e.name, err)
 	}

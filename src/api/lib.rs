@@ -118,6 +118,9 @@ pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody}
 pub use crate::wire::outcome::{outcome_status, rejection_code};
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::semaphore::{PermitBody, SemaphoreBody};
+pub use crate::wire::shared_stream::{
+    ADDED_WATCHES_MAX, AddedWatchBody, StreamChangeBody, WatchNumbersBody,
+};
 pub use crate::wire::status::{
     CODE_TABLE, Code, CodeKind, CodeRow, FailureOutcome, REDIRECT_STATUS, format_code_table,
 };
@@ -129,7 +132,8 @@ pub use crate::wire::write::Problem;
 /// Writes and reads the bodies of batches.
 pub mod batch {
     pub use crate::wire::batch::{
-        command, commands, guarded_commands, read_command, read_results, results, split_results,
+        command, commands, guarded_commands, read_command, read_results, results, split_batches,
+        split_results,
     };
 }
 

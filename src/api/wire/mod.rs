@@ -20,6 +20,7 @@
 //! - [`semaphore`]: the request for a permit
 //! - [`changed`]: the change check
 //! - [`lookup`]: the lookup of several names
+//! - [`shared_stream`]: many watches in one response
 //! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
 //! - [`rows`]: entries in a compact form, for long lists
@@ -61,6 +62,7 @@ pub mod path;
 pub mod read;
 pub mod rows;
 pub mod semaphore;
+pub mod shared_stream;
 pub mod sse;
 pub mod status;
 pub mod usage;

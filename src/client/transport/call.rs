@@ -300,7 +300,8 @@ impl<'a> Call<'a, (), ()> {
                 response::parse_write(mode, response, |it| batch::read_results(mode, actions, it))
             },
         );
-        Call { guarded: Some((guards, actions)), ..call }
+        let batchable = Batchable::guarded(mode, guards, actions);
+        Call { guarded: Some((guards, actions)), batchable, ..call }
     }
 
     /// Deletes or counts one page of the entries under a prefix.

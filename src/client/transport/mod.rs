@@ -13,7 +13,7 @@
 //! - [`epoch`]: keeps the abandoned attempts under a lease from undoing later writes
 //! - [`holdings`]: finds the lease whose epoch a guarded write carries
 //! - [`list_stream`]: reads a long list from one response
-//! - [`event_stream`]: reads server-sent events
+//! - [`event_stream`]: reads server-sent events, and [`shared_stream`] those of many watches
 //! - [`agreement`]: decides when a rejection by some of the servers is final
 //! - [`search`]: looks for a better server while the current `ap` server is unsure
 //! - [`endpoint`]: the URL of a server
@@ -59,4 +59,5 @@ pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod search;
 pub(crate) mod server_client;
+pub(crate) mod shared_stream;
 pub(crate) mod tls;

@@ -207,7 +207,7 @@ impl Inbox {
     }
 
     async fn read_event(&mut self) -> Result<Option<InboxUpdate>, Cause> {
-        let event = self.stream.next().await?;
+        let Some(event) = self.stream.next().await? else { return Ok(None) };
         parse_event(self.stream.client().mode(), &event)
             .map_err(|error| Cause::InvalidResponse(error.to_string()))
     }

@@ -10,7 +10,8 @@ use std::time::Duration;
 use quorate_api::event::read_message;
 use quorate_api::sse::SentEvent;
 use quorate_api::{
-    CodeKind, Entry, Filter, Mode, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    AddedWatchBody, CodeKind, Entry, Filter, Group, Mode, Name, Position, WatchEvent, WatchFrom,
+    WatchMessage, WatchRequest,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -27,6 +28,7 @@ use crate::transport::options::{CallOptions, deadline_in};
 use crate::transport::request::{self, PreparedRequest};
 use crate::transport::search::{self, SEARCH_TIMEOUT, Standing};
 use crate::transport::server_client::ServerClient;
+use crate::transport::shared_stream::Subscription;
 
 /// Parses a watch event. Returns `None` for event types from newer releases.
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
@@ -105,6 +107,28 @@ impl ServerWatch {
     }
 }
 
+/// The source of the events of a [`FailoverStream`].
+#[derive(Debug)]
+struct OpenStream {
+    server: Arc<ServerClient>,
+    /// `None` once the watch has moved to the shared stream.
+    own: Option<EventStream>,
+    /// The watch in the shared stream. While the move is not confirmed, neither stream is read.
+    shared: Option<Subscription>,
+    /// Counts the stream among those of its client.
+    _counted: Arc<()>,
+}
+
+impl OpenStream {
+    async fn next(&mut self) -> Result<Option<SentEvent>, Cause> {
+        match (&mut self.own, &mut self.shared) {
+            (Some(own), _) => own.next().await.map(Some),
+            (None, Some(shared)) => shared.next().await,
+            (None, None) => Ok(None),
+        }
+    }
+}
+
 /// A stream that is reopened at the next server when its server fails.
 ///
 /// The caller drives the stream, because only the caller knows what to request from a new server:
@@ -121,7 +145,7 @@ pub(super) struct FailoverStream {
     client: Client,
     /// Maximum size of an event, in bytes.
     event_len_max: usize,
-    stream: Option<EventStream>,
+    stream: Option<OpenStream>,
 
     /// The server that has the stream, or is asked next.
     server: ServerPosition,
@@ -214,8 +238,9 @@ impl FailoverStream {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let mut stream =
             EventStream::open(&server, mode, prepared, timeout, self.event_len_max).await?;
-        stream.probed = Some(server);
-        self.stream = Some(stream);
+        stream.probed = Some(server.clone());
+        let _counted = self.client.servers().shared_streams.watches.clone();
+        self.stream = Some(OpenStream { server, own: Some(stream), shared: None, _counted });
 
         self.agreement = Agreement::default();
         self.has_opened = true;
@@ -257,16 +282,52 @@ impl FailoverStream {
         Err(causes)
     }
 
-    /// Returns the next event. After an error, call [`FailoverStream::change_server`]. Cancel-safe.
-    pub async fn next(&mut self) -> Result<SentEvent, Cause> {
+    /// Begins to move a watch to its server's shared stream, if the client has many watches.
+    pub fn begin_move(&mut self, filter: &Filter, after: &Position) {
+        let Some(stream) = &mut self.stream else { return };
+        let options = self.client.options();
+        stream.shared = self.client.servers().shared_streams.subscribe(
+            &stream.server,
+            self.client.mode(),
+            options.timeout,
+            || AddedWatchBody {
+                watch: 0,
+                after: after.to_string(),
+                names: filter.names.iter().map(Name::to_string).collect(),
+                name_prefixes: filter.name_prefixes.clone(),
+                groups: filter.groups.iter().map(Group::to_string).collect(),
+                group_prefixes: filter.group_prefixes.clone(),
+                hidden: options.include_hidden,
+            },
+        );
+    }
+
+    /// Waits for the end of a move, if one has begun. Returns true if the next events come from the
+    /// shared stream instead of the watch's own. Cancel-safe.
+    pub async fn finish_move(&mut self) -> bool {
+        let Some(OpenStream { own: own @ Some(_), shared, .. }) = &mut self.stream else {
+            return false;
+        };
+        let Some(subscription) = shared else { return false };
+        if (&mut subscription.confirmation).await.is_ok() {
+            *own = None;
+        } else {
+            *shared = None;
+        }
+        own.is_none()
+    }
+
+    /// Returns the next event. After an error, call [`FailoverStream::change_server`]. `None` means
+    /// that the shared stream has dropped the watch, whose server still works. Cancel-safe.
+    pub async fn next(&mut self) -> Result<Option<SentEvent>, Cause> {
         let Some(stream) = &mut self.stream else {
             return Err(Cause::Lost(IoError::other("there is no stream")));
         };
         tokio::select! {
             event = stream.next() => {
                 // The idle connections to this server are probably broken too (protocol H8).
-                if event.is_err() && let Some(server) = &stream.probed {
-                    server.close_idle();
+                if event.is_err() {
+                    stream.server.close_idle();
                 }
                 self.needs_probes = event.as_ref().is_err_and(is_timeout);
                 event

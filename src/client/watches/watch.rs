@@ -1,6 +1,6 @@
 //! A watch that fails over to another server, and resumes after the last change that it returned.
 //!
-//! A watch has no background task. [`Watch::next`] opens a stream if there is none, reads one event
+//! A watch has no task of its own. [`Watch::next`] opens a stream if there is none, reads one event
 //! at a time, and turns it into any number of queued updates. Events carry a *position* in the
 //! registry's history, at which the next server can continue.
 //!
@@ -84,6 +84,8 @@ pub enum WatchError {
 /// In `ap`, only the server process at which the watch started has that history. Without the
 /// history, the watch returns [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the
 /// differences.
+///
+/// Many watches of one client and its clones share a connection. A slow one delays no other.
 #[derive(Debug)]
 #[must_use = "nothing is sent before `next`"]
 pub struct Watch {
@@ -112,6 +114,10 @@ pub struct Watch {
     lag: LagMeter,
     /// The number of streams that were opened so far.
     streams: u64,
+    /// True until the current stream has tried to move to the shared stream.
+    may_move: bool,
+    /// True once a shared stream has dropped the watch, which then keeps a stream of its own.
+    was_dropped: bool,
 }
 
 impl Client {
@@ -130,6 +136,8 @@ impl Client {
             has_warned: false,
             lag: LagMeter::default(),
             streams: 0,
+            may_move: false,
+            was_dropped: false,
             ready: VecDeque::new(),
         }
     }
@@ -293,6 +301,7 @@ impl Watch {
             return self.on_open_failed(cause);
         }
         self.streams += 1;
+        self.may_move = !self.was_dropped;
         self.lag.begin_stream();
         Ok(())
     }
@@ -374,14 +383,24 @@ impl Watch {
 impl Watch {
     /// Handles the next event. Returns without one when the watch falls behind.
     async fn read_event(&mut self) -> Result<(), Cause> {
-        let event = match self.lag.deadline() {
+        let deadline = self.lag.deadline();
+        let reading = async {
+            if self.stream.finish_move().await {
+                self.lag.begin_stream();
+            }
+            self.stream.next().await
+        };
+        let event = match deadline {
             Some(deadline) if self.pages.is_none() => {
-                let Ok(event) = timeout_at(deadline, self.stream.next()).await else {
-                    return Ok(());
-                };
+                let Ok(event) = timeout_at(deadline, reading).await else { return Ok(()) };
                 event?
             }
-            _ => self.stream.next().await?,
+            _ => reading.await?,
+        };
+        let Some(event) = event else {
+            self.was_dropped = true;
+            self.stream.close();
+            return Ok(());
         };
 
         if event.event == HeartbeatBody::EVENT {
@@ -413,6 +432,11 @@ impl Watch {
         }
 
         if let Some(position) = position {
+            // These two positions are recent, so that the history still has what follows them.
+            if matches!(event, WatchEvent::Synced | WatchEvent::Progress { .. }) && self.may_move {
+                self.may_move = false;
+                self.stream.begin_move(&self.filter, &position);
+            }
             self.from = WatchFrom::Resume(position);
         }
 

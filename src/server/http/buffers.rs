@@ -140,6 +140,9 @@ impl ConnectionBuffers {
             if let Some(backlog) = &stream.backlog {
                 bytes += backlog();
             }
+            if let Some(shared) = &stream.shared {
+                bytes += shared.bytes(is_blocked);
+            }
         }
         bytes
     }

@@ -267,7 +267,11 @@ impl Endpoint {
 
         // A command may have been applied, so its response is sent even beyond the limit.
         let permit = Permit::new(&self.context.limits, caller.usage());
-        let is_charged = permit.take(Resource::ResponseBytes, len as usize);
+        let is_within_share = permit.take(Resource::ResponseBytes, len as usize);
+        // The list of credentials has no pages, and can exceed any share. It is sent alone.
+        let (unsent, _) = self.context.limits.usage(Resource::ResponseBytes);
+        let is_alone = unsent == len as usize && self.template == "/v1/credentials";
+        let is_charged = is_within_share || is_alone;
         let is_query = !is_command(method) || self.template.ends_with("/lookup");
         if !is_charged && is_query {
             let detail =

@@ -15,7 +15,7 @@
 //! - Routing: [`mod@router`], [`route`], [`params`], [`endpoint`], [`openapi`]
 //! - Checks before a handler: [`origins`], [`cluster_id`], [`auth`]
 //! - Reading requests: [`request`], [`request_error`], [`unread_body`], and [`bulk`] for large ones
-//! - Streamed responses: [`streaming`], [`streams`], [`heartbeats`], [`lists`]
+//! - Streamed responses: [`streaming`], [`streams`], [`shared_streams`], [`heartbeats`], [`lists`]
 //! - The handlers of all routes: [`handlers`]
 
 mod auth;
@@ -37,6 +37,7 @@ mod response;
 mod route;
 mod router;
 mod serve;
+mod shared_streams;
 mod slot;
 mod socket;
 mod streaming;
@@ -59,6 +60,7 @@ pub use self::handlers::messages::message_body;
 use self::handlers::page::LivePage;
 pub use self::router::{ClientInsight, HttpApi, router};
 pub use self::serve::{ServeOptions, serve_with};
+use self::shared_streams::SharedStreams;
 pub use self::slot::ApiSlot;
 use self::streams::Streams;
 use crate::limits::{RequestLimits, TenantWindows};
@@ -99,6 +101,7 @@ struct ApiContext {
     cluster_id: ClusterIdHeader,
     /// The open watches and inboxes.
     streams: Streams,
+    shared_streams: SharedStreams,
     /// The limits on concurrent requests, and on the bytes of their bodies and responses.
     limits: Arc<RequestLimits>,
     /// The limits on the work that each tenant (a credential, or else a client address) has in
@@ -120,6 +123,7 @@ impl ApiContext {
             node: HeaderValue::from(state.node),
             cluster_id: ClusterIdHeader::new(&state.cluster_id),
             streams: Streams::new(state.service.connections().clone(), state.max_streams),
+            shared_streams: SharedStreams::default(),
             limits: RequestLimits::new(state.max_in_flight, state.max_body_bytes),
             windows: TenantWindows::default(),
             page: LivePage::new(state.control),

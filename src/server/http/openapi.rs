@@ -20,6 +20,7 @@ use axum::http::Method;
 use quorate_api::{
     ChangesBody, Code, EntryBody, FailureOutcome, GapBody, HeartbeatBody, InboxMessageBody,
     MembersBody, NamesBody, PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
+    WatchNumbersBody,
 };
 use serde_json::{Value, json};
 use utoipa::openapi::extensions::Extensions;
@@ -368,6 +369,9 @@ fn add_entry_kind(schemas: &mut BTreeMap<String, RefOr<Schema>>, kind: &EntryKin
 /// The schema of one event of a watch: `text/event-stream` with JSON in its `data`.
 pub(super) struct WatchEventSchema;
 
+/// The schema of one event of a shared stream.
+pub(super) struct SharedEventSchema;
+
 /// The schema of one event of an inbox.
 pub(super) struct InboxEventSchema;
 
@@ -397,6 +401,26 @@ impl ToSchema for WatchEventSchema {
         add_schema::<ChangesBody>(schemas);
         add_schema::<PositionBody>(schemas);
         add_schema::<HeartbeatBody>(schemas);
+    }
+}
+
+impl PartialSchema for SharedEventSchema {
+    fn schema() -> RefOr<Schema> {
+        let names = [WatchNumbersBody::RECEIVERS, WatchNumbersBody::ENDED];
+        one_of_events(
+            "One event of a shared stream.",
+            &[event_schema::<WatchNumbersBody>(&names), json!(schema_ref::<WatchEventSchema>())],
+        )
+    }
+}
+
+impl ToSchema for SharedEventSchema {
+    fn name() -> Cow<'static, str> {
+        "SharedEvent".into()
+    }
+
+    fn schemas(schemas: &mut Schemas) {
+        add_schema::<WatchNumbersBody>(schemas);
     }
 }
 

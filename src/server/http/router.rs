@@ -29,7 +29,7 @@ use tower_service::Service;
 use super::endpoint::Endpoint;
 use super::handlers::{
     batch, cluster, credentials, groups, health, leases, locks, lookup, messages, names, nodes,
-    page, relay, semaphores, watch,
+    page, relay, semaphores, shared_streams, watch,
 };
 use super::middleware::admit_and_count;
 use super::request_error::RequestError;
@@ -65,6 +65,7 @@ fn mode_routes() -> Vec<Route> {
         batch::routes(),
         lookup::routes(),
         watch::routes(),
+        shared_streams::routes(),
         messages::routes(),
     ];
     resources.into_iter().flatten().collect()

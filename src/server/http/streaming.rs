@@ -33,6 +33,7 @@ use tokio::time::timeout;
 
 use super::request::HttpRequest;
 use super::response::{close_after, typed_response};
+use super::shared_streams::SharedStream;
 use super::streams::StreamPermit;
 use crate::registry::StreamBacklog;
 use crate::service::Revocation;
@@ -86,6 +87,13 @@ pub(super) struct StreamHandle {
     /// Measures the bytes that the stream retains for its reader. `None` if the stream has no
     /// backlog to report, as for a backup.
     pub backlog: Option<StreamBacklog>,
+    /// The watches of a shared stream.
+    pub shared: Option<Arc<SharedStream>>,
+}
+
+/// Estimates the memory of a filter with these names, groups and prefixes.
+pub(super) fn filter_bytes<'a>(items: impl Iterator<Item = &'a str>) -> usize {
+    items.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum()
 }
 
 impl HttpRequest {
@@ -94,7 +102,7 @@ impl HttpRequest {
     pub fn stream_handle(&self) -> StreamHandle {
         // Each query parameter is counted as an item of a watch's filter.
         let items = self.head.uri.query().unwrap_or_default().split('&');
-        let filter_bytes = items.map(|item| FILTER_ITEM_BYTES + FILTER_COPIES * item.len()).sum();
+        let filter_bytes = filter_bytes(items);
 
         StreamHandle {
             revocation: self.service().revocation(self.caller()),
@@ -103,6 +111,7 @@ impl HttpRequest {
             longest_chunk: Arc::default(),
             filter_bytes,
             backlog: None,
+            shared: None,
         }
     }
 
@@ -134,11 +143,17 @@ impl HttpRequest {
         backlog: Option<StreamBacklog>,
         events: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Response<Body> {
-        let handle = StreamHandle {
-            evicted: permit.ticket.evicted.clone(),
-            backlog,
-            ..self.stream_handle()
-        };
+        self.event_stream_with(permit, StreamHandle { backlog, ..self.stream_handle() }, events)
+    }
+
+    /// Works like [`event_stream`](Self::event_stream), with a handle that the caller has prepared.
+    pub fn event_stream_with(
+        &self,
+        permit: StreamPermit,
+        mut handle: StreamHandle,
+        events: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> Response<Body> {
+        handle.evicted = permit.ticket.evicted.clone();
 
         // The connection is charged for a chunk while it waits to be sent (protocol M5).
         let longest_chunk = handle.longest_chunk.clone();

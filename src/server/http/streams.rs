@@ -22,6 +22,7 @@ pub(super) enum StreamKind {
     Wait,
     Permit,
     List,
+    Shared,
 }
 
 /// A server's open streams, which last until the server stops or the client disconnects.
@@ -35,7 +36,7 @@ pub(super) struct Streams {
     max: usize,
     /// One counter for each [`StreamKind`]. Each permit holds a clone, so the reference count is
     /// the number of open streams plus one.
-    open: [Arc<()>; 5],
+    open: [Arc<()>; 6],
     /// Becomes true when the server stops.
     stop: watch::Sender<bool>,
 }

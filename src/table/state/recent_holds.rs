@@ -25,8 +25,8 @@ impl RecentHolds {
     }
 
     fn record(&mut self, ttl_ms: u64, at: UnixMillis) {
-        // The servers' clocks differ, so the week before is no reason to begin again. Any other
-        // week is, or one wrong clock would keep a TTL forever.
+        // The servers' clocks differ, so a time in the previous week counts for the current one.
+        // Any other week begins a new period, or one wrong clock would keep a TTL forever.
         let week = at.0 / WEEK_MS;
         if week != self.week && week + 1 != self.week {
             *self = Self { week, ttl_ms: 0, earlier_ttl_ms: self.ttl_ms };

@@ -2,7 +2,7 @@
 //! above its handler.
 //!
 //! - For both modes: [`names`], [`groups`], [`leases`], [`batch`], [`lookup`], [`watch`],
-//!   [`messages`]
+//!   [`shared_streams`], [`messages`]
 //! - For `cp`: [`locks`], [`waiting`], [`semaphores`]
 //! - For the node: [`cluster`], [`nodes`], [`credentials`], [`relay`], [`health`], [`page`]
 
@@ -20,5 +20,6 @@ pub mod nodes;
 pub mod page;
 pub mod relay;
 pub mod semaphores;
+pub mod shared_streams;
 pub mod waiting;
 pub mod watch;

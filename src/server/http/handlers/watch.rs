@@ -38,9 +38,9 @@ use crate::http::streams::StreamKind;
 use crate::http::wakeups::poll_when_woken;
 use crate::limits::{ConnectionTurns, CpuJob, WorkClass};
 use crate::registry::WatchItem;
-use crate::service::{Forbidden, VisibleWatch};
+use crate::service::{Forbidden, Principal, VisibleWatch};
 
-const AFTER: Param = Param::query(
+pub(super) const AFTER: Param = Param::query(
     "after",
     Kind::Text,
     "Resume after this position. Fails with 410 revision_compacted if the position has been \
@@ -150,11 +150,15 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     };
     messages.omits_hidden &= !wants_hidden;
 
-    // Encoding a state is expensive, so each of its pages queues for a turn.
-    let state_jobs = if wants_state { request.turns().map(StateJobs::new) } else { None };
+    let state = wants_state.then(|| StateEncoding {
+        as_rows: wants_rows,
+        owes_event: !wants_rows,
+        // Encoding a state is expensive, so each of its pages queues for a turn.
+        jobs: request.turns().map(StateJobs::new),
+    });
     let backlog = messages.backlog();
     let lag = messages.lag();
-    let events = encode_events(messages, wants_state, wants_rows, state_jobs);
+    let events = encode_events(messages, state);
 
     let heartbeats = request.head.headers.get(HEARTBEATS.name);
     if heartbeats.is_some_and(|value| value == "true") {
@@ -167,7 +171,8 @@ async fn watch(request: HttpRequest) -> HandlerResult {
 fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, RequestError> {
     let after = params.position(&AFTER)?;
     let initial = params.flag(&INITIAL)?;
-    let filter = read_filter(request, params)?;
+    let items = [NAMES, NAME_PREFIXES, GROUPS, GROUP_PREFIXES].map(|param| params.take_all(&param));
+    let filter = read_filter(request.caller(), items)?;
     if after.is_some() && initial {
         return Err(RequestError::malformed("after and initial are mutually exclusive"));
     }
@@ -182,13 +187,15 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
 }
 
 /// Reads the names, groups and prefixes that a watch selects.
-fn read_filter(request: &HttpRequest, params: &mut Params) -> Result<Filter, RequestError> {
-    let caller = request.caller();
+pub(super) fn read_filter(
+    caller: &Principal,
+    [names, name_prefixes, groups, group_prefixes]: [Vec<String>; 4],
+) -> Result<Filter, RequestError> {
     let filter = Filter {
-        names: parse_readable(params.take_all(&NAMES), |name| caller.check_read(name))?,
-        name_prefixes: params.take_all(&NAME_PREFIXES),
-        groups: parse_readable(params.take_all(&GROUPS), |group| caller.check_read_group(group))?,
-        group_prefixes: params.take_all(&GROUP_PREFIXES),
+        names: parse_readable(names, |name| caller.check_read(name))?,
+        name_prefixes,
+        groups: parse_readable(groups, |group| caller.check_read_group(group))?,
+        group_prefixes,
     };
 
     let len = filter.names.len()
@@ -236,21 +243,12 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError
 }
 
 /// Writes the messages of a watch as events.
-fn encode_events(
+pub(super) fn encode_events(
     messages: VisibleWatch,
-    wants_state: bool,
-    wants_rows: bool,
-    state_jobs: Option<StateJobs>,
+    state: Option<StateEncoding>,
 ) -> impl Stream<Item = Bytes> + Send {
     // Boxed, because the state of the stream is moved for each event.
-    let writer = Box::new(WatchWriter {
-        messages,
-        owes_state_event: wants_state && !wants_rows,
-        wants_rows,
-        state_jobs,
-        has_ended: false,
-        len_since_yield: 0,
-    });
+    let writer = Box::new(WatchWriter { messages, state, has_ended: false, len_since_yield: 0 });
     stream::unfold(writer, |mut writer| async move {
         let event = writer.next().await?;
         Some((event, writer))
@@ -267,16 +265,21 @@ fn encode_events(
 ///   other requests for long.
 struct WatchWriter {
     messages: VisibleWatch,
-    /// True if the client has asked for the state, and no `state` event has been sent yet.
-    owes_state_event: bool,
-    wants_rows: bool,
-    /// The jobs that queue for the pages of the state. `None` once the state has been encoded, if
-    /// none was requested, or if the request has no CPU scheduler.
-    state_jobs: Option<StateJobs>,
+    /// `None` once the state has been encoded, or if none was requested.
+    state: Option<StateEncoding>,
     /// True once `overflow` has been sent.
     has_ended: bool,
     /// The bytes that were sent since the watch last yielded.
     len_since_yield: usize,
+}
+
+/// A state that has yet to be encoded completely.
+pub(super) struct StateEncoding {
+    as_rows: bool,
+    /// True if the state is in JSON, and no `state` event has been sent yet.
+    owes_event: bool,
+    /// The jobs that queue for the pages. `None` if the request has no CPU scheduler.
+    jobs: Option<StateJobs>,
 }
 
 /// A watch's handles on two queues of the CPU scheduler. A state begins in one queue and continues
@@ -328,7 +331,7 @@ impl WatchWriter {
 
     /// Waits until the next page of the state may be encoded. Returns immediately after the state.
     async fn wait_for_turn(&mut self) {
-        match &mut self.state_jobs {
+        match self.state.as_mut().and_then(|state| state.jobs.as_mut()) {
             Some(jobs) if jobs.encoded_len <= SMALL_STATE_LEN => jobs.beginning.turn().await,
             Some(jobs) => jobs.rest.turn().await,
             None => {}
@@ -338,29 +341,29 @@ impl WatchWriter {
     /// Encodes a message that only this watcher gets, and records the end of the state or of the
     /// watch.
     fn encode(&mut self, message: &WatchMessage) -> Bytes {
+        self.has_ended = message.event == WatchEvent::Overflow;
+        let Some(state) = &mut self.state else { return event::message(message).into() };
+
         let mut bytes = match &message.event {
-            WatchEvent::State(entries) if self.wants_rows => rows::event(entries),
+            WatchEvent::State(entries) if state.as_rows => rows::event(entries),
             _ => event::message(message),
         };
+        if let Some(jobs) = &mut state.jobs {
+            jobs.encoded_len += bytes.len();
+        }
 
         match message.event {
-            WatchEvent::State(_) => self.owes_state_event = false,
+            WatchEvent::State(_) => state.owes_event = false,
             WatchEvent::Synced => {
                 // The state was empty, but some clients wait for a `state` event.
-                if self.owes_state_event {
+                if state.owes_event {
                     let empty =
                         WatchMessage { event: WatchEvent::State(Vec::new()), position: None };
                     bytes = [event::message(&empty), bytes].concat();
                 }
-                self.owes_state_event = false;
-                self.state_jobs = None;
+                self.state = None;
             }
-            WatchEvent::Overflow => self.has_ended = true,
             _ => {}
-        }
-
-        if let Some(jobs) = &mut self.state_jobs {
-            jobs.encoded_len += bytes.len();
         }
         bytes.into()
     }

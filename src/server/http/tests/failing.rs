@@ -36,7 +36,7 @@ use crate::registry::{
 use crate::service::Backends;
 
 /// Routes that make no fallible call to a registry, to messaging or to the cluster.
-const CANNOT_FAIL: [(&str, &str); 10] = [
+const CANNOT_FAIL: [(&str, &str); 11] = [
     ("GET", "/livez"),
     ("GET", "/metrics"),
     ("GET", "/v1/cluster"),
@@ -47,6 +47,7 @@ const CANNOT_FAIL: [(&str, &str); 10] = [
     ("DELETE", "/v1/faults"),
     ("GET", "/v1/faults/probe"),
     ("GET", "/v1/{mode}/inbox/{owner}"),
+    ("GET", "/v1/{mode}/streams/{stream}"),
 ];
 
 /// Fails for this reason, or never responds.

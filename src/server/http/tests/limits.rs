@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::body::Body;
+use axum::extract::Request;
 use quorate_api::{
     Entry, Holder, Mode, Outcome, Permissions, Provenance, QueryResult, Rejection, Reply, Revision,
     Token, UnixMillis,
@@ -304,6 +306,14 @@ async fn a_command_gets_its_response_even_over_the_response_limit() {
     // A command has already been applied, so its client must learn the outcome.
     let response = raw::send(server.addr, "PUT", "/v1/cp/names/n0", &[], OWNER).await;
     assert_eq!((response.status, response.body.len() > 16_000), (200, true));
+}
+
+#[tokio::test]
+async fn the_list_of_credentials_is_sent_alone_if_it_exceeds_the_response_limit() {
+    let api = router(HttpConfig { max_body_bytes: 5_000, ..reference() });
+    let list = || api.respond(Request::get("/v1/credentials").body(Body::empty()).unwrap());
+    let unsent = list().await;
+    assert_eq!([unsent.status(), list().await.status()], [200, 429]);
 }
 
 #[tokio::test]

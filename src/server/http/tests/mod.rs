@@ -24,6 +24,7 @@ mod messages;
 mod permissions;
 mod round_trip;
 mod scripts;
+mod shared_streams;
 mod subjects;
 mod support;
 mod tenants;

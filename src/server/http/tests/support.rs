@@ -402,6 +402,8 @@ impl Cluster for FixedCluster {
     async fn list_credentials(&self, _: Instant) -> Result<CredentialListBody, FailureReason> {
         Ok(CredentialListBody {
             uses_since: "1970-01-01T00:00:00Z".to_owned(),
+            // The response is long enough to count against the limit.
+            unconfirmed: vec!["node-3".to_owned(); 1_000],
             ..Default::default()
         })
     }
@@ -553,6 +555,9 @@ pub fn valid_body(method: &str, path: &str) -> &'static str {
         ("PUT", "/v1/credentials/{credential}") => r#"{"read":["a"]}"#,
         (_, "/v1/{mode}/batch") => r#"{"commands":[{"register":{"name":"a","owner":"x"}}]}"#,
         (_, "/v1/{mode}/lookup") => r#"{"names":["a"]}"#,
+        ("POST", "/v1/{mode}/streams/{stream}") => {
+            r#"{"add":[{"watch":1,"after":"1","names":["a"]}]}"#
+        }
         (_, "/v1/{mode}/delete-prefix") => r#"{"target":"names","prefix":"a"}"#,
         ("POST", "/v1/{mode}/leases") => r#"{"ttl_ms":1000}"#,
         (_, "/v1/{mode}/leases/keepalive") => r#"{"leases":["1"]}"#,

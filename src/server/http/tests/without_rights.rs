@@ -50,7 +50,7 @@ fn expected_access(method: &str, path: &str) -> RouteAccess {
             "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
         )
         | ("GET", "/v1/cluster/nodes/{id}/relay")
-        | ("GET", "/v1/credential" | "/v1/ap/conflicts") => {
+        | ("GET", "/v1/credential" | "/v1/ap/conflicts" | "/streams/{stream}") => {
             return RouteAccess::Open(None);
         }
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),

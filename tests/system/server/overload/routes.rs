@@ -126,7 +126,7 @@ fn fill_in(template: &str, mode: &str) -> String {
         "{mode}" => mode,
         "{group}" => "group-0",
         "{id}" => id,
-        "{name}" | "{semaphore}" | "{member}" | "{owner}" | "{credential}" => "greedy",
+        "{name}" | "{semaphore}" | "{member}" | "{owner}" | "{credential}" | "{stream}" => "greedy",
         "watch" => "watch?initial=true",
         "relay" => "relay?path=/v1/cluster/self-check",
         _ if segment.starts_with('{') => panic!("add a value for {segment}"),
@@ -159,6 +159,9 @@ fn bodies_of(template: &str) -> Vec<Value> {
         "/semaphores/{semaphore}" => vec![json!({"owner": "a", "limit": 2, "lease": "greedy"})],
         "/lookup" => {
             vec![json!({"names": vec!["greedy"; 32]}), json!({"names": vec!["greedy"; 1_000]})]
+        }
+        "/streams/{stream}" => {
+            vec![json!({"remove": [1]}), json!({"remove": Vec::from_iter(0..10_000)})]
         }
         "/delete-prefix" => vec![json!({"prefix": "group-9", "target": "members"})],
         "/leases" => vec![json!({"ttl_ms": 1_000})],

@@ -190,7 +190,7 @@ impl CpResponses {
 
         let revision = response.content.header("quorate-revision").and_then(|it| it.parse().ok());
         match (response.status, revision) {
-            (200, _) if response.request.route() == ["watch"] => self.watches.open(response),
+            (200, _) if response.request.route() == ["watch"] => {}
             (200..500, Some(revision)) if response.mode() == Some(Mode::Cp) => {
                 self.postpone(world, Event::ResponseSent(response.clone()), revision);
                 return Ok(());

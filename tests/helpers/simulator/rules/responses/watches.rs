@@ -9,7 +9,7 @@ use quorate_api::{Change, Entry, Holder, Mode, WatchEvent, committed, event};
 use quorate_table::model::{Key, Model};
 
 use super::{header_flag, without_large_meta};
-use crate::rules::wire::http::{Request, Response, StreamEvent};
+use crate::rules::wire::http::{Request, StreamEvent};
 
 #[derive(Default)]
 pub struct Watches(BTreeMap<(usize, usize), OpenWatch>);
@@ -27,15 +27,15 @@ pub fn revision_of(position: &str) -> Option<u64> {
 }
 
 impl Watches {
-    pub fn open(&mut self, Response { request, .. }: &Response) {
-        let after = request.content.header("last-event-id").or(request.parameter("after"));
-        let watch = OpenWatch { position: after.and_then(revision_of), state: Vec::new() };
-        self.0.insert(request.id, watch);
-    }
-
     pub fn check(&mut self, model: &Model, sent: &StreamEvent) -> anyhow::Result<()> {
         let request = &sent.response.request;
-        let Some(watch) = self.0.get_mut(&request.id) else { return Ok(()) };
+        if request.route() != ["watch"] {
+            return Ok(());
+        }
+        let watch = self.0.entry(request.id).or_insert_with(|| {
+            let after = request.content.header("last-event-id").or(request.parameter("after"));
+            OpenWatch { position: after.and_then(revision_of), state: Vec::new() }
+        });
         let StreamEvent { name, id, .. } = sent;
         watch.check(model, sent).with_context(|| format!("{request} got the event {name} {id:?}"))
     }

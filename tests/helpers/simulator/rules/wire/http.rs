@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf, Bytes, BytesMut};
 use httparse::{EMPTY_HEADER, Status, parse_chunk_size};
 use percent_encoding::percent_decode_str;
-use quorate_api::{Mode, NodeId};
+use quorate_api::{Mode, NodeId, rows, write};
 use serde_json::Value;
 
 use super::Event;
@@ -21,7 +21,7 @@ const SHOWN_LEN: usize = 400;
 #[derive(Default)]
 pub struct Content {
     /// The names are in lower case.
-    headers: Vec<(String, String)>,
+    pub(super) headers: Vec<(String, String)>,
     pub body: Bytes,
     json: OnceLock<Value>,
 }
@@ -48,6 +48,7 @@ pub struct Response {
 }
 
 /// One event of a watch or an inbox.
+#[derive(Clone)]
 pub struct StreamEvent {
     pub response: Arc<Response>,
     pub id: Option<String>,
@@ -61,6 +62,10 @@ impl Content {
             (header.name.to_ascii_lowercase(), String::from_utf8_lossy(header.value).into_owned())
         };
         Self { headers: headers.iter().map(pair).collect(), ..Self::default() }
+    }
+
+    pub(super) fn with_headers_of(other: &Self) -> Self {
+        Self { headers: other.headers.clone(), ..Self::default() }
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
@@ -97,6 +102,18 @@ impl Response {
     /// Returns the registry that has handled the request, if any.
     pub fn mode(&self) -> Option<Mode> {
         self.content.header("quorate-mode")?.parse().ok()
+    }
+
+    /// Rewrites a single entry that was sent as a row, so that the rules know only one form.
+    fn with_entry_as_json(mut self) -> Self {
+        let is_row = self.content.header("content-type") == Some(rows::CONTENT_TYPE);
+        if is_row && self.content.header("etag").is_some() {
+            let mode = self.mode().expect("an entry has a mode");
+            let entries = rows::RowDecoder::default().push(mode, &self.content.body);
+            let Ok([entry]) = entries.as_deref() else { panic!("not one row: {self}") };
+            self.content.body = write::entry(entry, None).into();
+        }
+        self
     }
 }
 
@@ -205,7 +222,7 @@ impl HttpParser {
         content.body = buffer.split_to(len).split_off(head_len).freeze();
         let response = Response { request, status, content };
         if !response.content.is_chunked() {
-            return Some(Arc::new(response));
+            return Some(Arc::new(response.with_entry_as_json()));
         }
         if response.content.header("content-type") != Some("text/event-stream") {
             self.body = Some(ChunkedBody::Document(response, Vec::new()));

@@ -2,12 +2,14 @@
 //!
 //! - [`frames`]: the handshakes and frames between two servers
 //! - [`http`]: the requests of any client, and the responses and events that it gets
+//! - [`shared_streams`]: the watches that share one response
 //!
 //! A message is *sent* when its last byte has been handed to the kernel. It is *received* when the
 //! other program has read it, which is the earliest time at which that program can know it.
 
 pub mod frames;
 pub mod http;
+mod shared_streams;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -18,6 +20,7 @@ use quorate_api::NodeId;
 
 use self::frames::{Frame, FrameParser, Handshake, PeerConnection};
 use self::http::{HttpParser, Request, Response, StreamEvent};
+use self::shared_streams::SharedStreams;
 use crate::HTTP_PORT;
 use crate::machines::{Activity, DiskActivity, EndId, Step};
 
@@ -50,6 +53,7 @@ pub enum Event {
 
 #[derive(Default)]
 pub struct Wire {
+    shared_streams: SharedStreams,
     servers: BTreeMap<IpAddr, NodeId>,
     /// The open connections, by the end that has dialled.
     connections: BTreeMap<EndId, Connection>,
@@ -114,7 +118,7 @@ impl Wire {
                 }
             }
         }
-        events
+        events.into_iter().flat_map(|event| self.shared_streams.separate(event)).collect()
     }
 
     /// Follows a connection, unless it leads elsewhere or a test uses it to imitate a server.

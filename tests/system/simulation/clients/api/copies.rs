@@ -17,7 +17,10 @@ use crate::scenario::pick;
 const PERIOD: Duration = Duration::from_secs(1);
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One watcher at each server, and one that fails over.
+/// A client with more watches than this lets them share a stream.
+const OWN_STREAMS_MAX: usize = 8;
+
+/// One watcher at each server, and one that fails over and uses a shared stream.
 pub struct Copies {
     watchers: Vec<(Client, Arc<Mutex<Vec<Entry>>>)>,
     _tasks: JoinSet<()>,
@@ -33,6 +36,13 @@ impl Copies {
             let copy = Arc::default();
             tasks.spawn(follow(cluster.clone(), client.clone(), Arc::clone(&copy)));
             watchers.push((client, copy));
+        }
+
+        let (sharing, _) = watchers.last().unwrap();
+        for _ in 0..OWN_STREAMS_MAX {
+            let names = vec![PREFIX.parse().unwrap()];
+            let mut watch = sharing.watch(Filter { names, ..Filter::default() });
+            tasks.spawn(async move { while watch.next().await.is_ok() {} });
         }
         Self { watchers, _tasks: tasks }
     }

@@ -220,6 +220,11 @@ impl RequestSource {
             "semaphore" => json!(format!("{key}permits")),
             "limit" if method == "put" => json!(1 + self.count / REQUESTS_PER_KEY % 2),
             "edit" => json!(STEM),
+            "stream" => json!(PREFIX),
+            "add" => {
+                json!([{ "watch": self.count, "after": learned("revision")?, "names": [key] }])
+            }
+            "remove" => json!([self.count]),
             "quorate-cause" => json!("expiry"),
             "names" => json!([PREFIX, format!("{key}0"), format!("{key}1")]),
             "group" | "group_prefix" => json!(PREFIX),

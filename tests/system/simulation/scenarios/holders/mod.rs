@@ -3,6 +3,7 @@
 //! - [`interceptor`]: the fixture, which records a client's requests and injects faults into them
 //! - [`attempts`]: which server is asked when, and over which connection
 //! - [`batches`]: what concurrent calls share
+//! - [`shared_streams`]: what many watches share
 //! - [`entries`]: restoring entries, and choosing the server of an `ap` lease
 //! - [`releases`]: shutdowns, and releases that fail
 //! - [`permits`]: when the work under a permit or a shard may begin, and when it has to end
@@ -13,6 +14,7 @@ mod entries;
 mod interceptor;
 mod permits;
 mod releases;
+mod shared_streams;
 
 use std::time::Duration;
 
