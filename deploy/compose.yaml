@@ -14,7 +14,7 @@
 version: "3.8"
 
 x-node: &node
-  image: ${QUORATE_IMAGE:-quorate:0.7.0}
+  image: ${QUORATE_IMAGE:-quorate:0.8.0}
   restart: unless-stopped
   # Docker restarts a container regardless of its exit code. To avoid a restart loop, a removed
   # server logs the reason and then stays idle and unhealthy.

@@ -8,7 +8,7 @@ defmodule Quorate.MixProject do
   def project do
     [
       app: :quorate,
-      version: "0.7.0",
+      version: "0.8.0",
       elixir: "~> 1.14",
       elixirc_paths: if(Mix.env() == :test, do: ["lib", "test/support"], else: ["lib"]),
       description: "Names, groups and singletons for BEAM processes, kept by a Quorate cluster",

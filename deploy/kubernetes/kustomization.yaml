@@ -6,7 +6,7 @@ resources: [statefulset.yaml, services.yaml, disruption-budget.yaml, network-pol
 
 images:
   # Add newName, with the registry to which you have pushed the image.
-  - {name: quorate, newTag: 0.7.0}
+  - {name: quorate, newTag: 0.8.0}
 
 replicas:
   - {name: quorate, count: 3}

@@ -20,7 +20,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: quorate:0.7.0
+          image: quorate:0.8.0
           args: [restore, --from=/data/1, --data=/data/2, --name=quorate-1, --peer=quorate-1.quorate:7501]
           # A backup arrives through `kubectl attach`, because `kubectl cp` needs tar in the image.
           stdin: true

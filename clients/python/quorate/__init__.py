@@ -51,7 +51,7 @@ from .watches.view import View
 from .watches.watch import Watch
 
 # The package takes its version from this line.
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "Change",

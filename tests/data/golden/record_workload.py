@@ -137,6 +137,9 @@ class Workload:
         self.write_guards()
         self.write_queues()
         self.write_terms()
+        self.write_yields()
+        self.write_values()
+        self.write_prefix_guards()
 
     def write_conditions(self) -> None:
         """Lets each condition hold for one name, and fail for another."""
@@ -359,6 +362,48 @@ class Workload:
         until("the last timer fires", lambda: owner("inherited-expired") == "heir")
         assert owner("inherited-in-part") == "free:8080"
 
+    def write_yields(self) -> None:
+        """Leaves one holder that was asked to yield, and two ends that their sender explains."""
+        for name in ["asked", "yielded"]:
+            self.hold(name, self.lease(name))
+            self.admin.expect(202, f"POST {self.name(name)}/yield")
+        self.user.expect(200, f"DELETE cp/leases/{self.id('yielded')}")
+
+        self.hold("cleaned-up", self.lease("cleaned-up"))
+        late = {"Quorate-Cause": "expiry"}
+        self.user.expect(200, f"DELETE cp/leases/{self.id('cleaned-up')}", None, late)
+
+    def write_values(self) -> None:
+        def edit(name: str, writer: str, value: int, lease: str | None = None) -> None:
+            body = {"owner": f"{writer}:{value:032x}", "lease": lease, "meta": {"is": value}}
+            response, content = self.user.send(f"PUT {self.name(name)}?edit=kv", body)
+            assert response.status in (200, 201), content
+
+        lease = self.lease("editor")
+        for name in ["value-locked", "value-unlocked", "value-deleted"]:
+            edit(name, "kv", 1)
+            edit(name, lease, 2, lease)
+            edit(name, "kv", 3)
+        edit("value-unlocked", "kv", 4, lease)
+        self.user.expect(200, f"DELETE {self.name('value-deleted')}?edit=kv")
+
+    def write_prefix_guards(self) -> None:
+        revision = self.hold("tree-1")["revision"]
+        for status, count in [(200, 1), (412, 2)]:
+            guard = {"prefix": self.id("tree-"), "count": count, "revision": revision}
+            command = {"register": {"name": self.id(f"beside-tree-{count}"), "owner": "bob"}}
+            self.user.expect(status, "POST cp/batch", {"guards": [guard], "commands": [command]})
+
+    def end_lingering(self) -> None:
+        """Revokes all leases of a credential, which cuts the lingering of one of them short."""
+        token = {"name": self.id("revoked"), "permissions": {"write": [""]}}
+        (created,) = self.admin.expect(200, "POST credentials", {"tokens": [token]})["tokens"]
+        own = replace(self, user=Client(created["token"]))
+        lease = own.lease("cut-short", linger_ms=DAY_MS)
+        own.join("cut-short", lease)
+        own.user.expect(200, f"DELETE cp/leases/{lease}")
+        self.admin.expect(200, f"DELETE cp/credentials/{token['name']}/leases")
+
     def fill_large_lease(self, name: str, ttl_ms: int) -> str:
         """Returns a lease that takes two log entries to release, and that has just been renewed."""
         lease = self.lease(name, ttl_ms)
@@ -395,22 +440,23 @@ class Workload:
 
     def write_credentials(self) -> None:
         """Makes each kind of edit, and gives each permission to a credential that has no other."""
+        self.end_lingering()
 
         def add(name: str, token: str = "", **fields: object) -> None:
             new = {"name": self.id(name), "sha256": sha256(self.id(token or name)), **fields}
             self.admin.expect(200, "POST credentials", {"tokens": [new]})
 
-        add("discarded", ttl_ms=1)
+        add("discarded", ttl_ms=1, permissions={})
         for permission in ["read", "write", "read_exact", "write_exact", "read_groups"]:
             add(permission, permissions={permission: [f"{permission}-1", f"{permission}-2"]})
         for permission in ["inspect", "backup", "admin"]:
             add(permission, permissions={permission: True})
-        add("expiring", ttl_ms=100 * 365 * DAY_MS)
+        add("expiring", ttl_ms=100 * 365 * DAY_MS, permissions={})
 
         add("updated", permissions={"read": ["before"]})
         self.admin.expect(200, f"PUT credentials/{self.id('updated')}", {"write": ["after"]})
         add("read", "rotated")
         rotated = sha256(self.id("rotated"))[:12]
         self.admin.expect(200, f"DELETE credentials/{self.id('read')}/tokens/{rotated}")
-        add("forgotten")
+        add("forgotten", permissions={})
         self.admin.expect(200, f"DELETE credentials/{self.id('forgotten')}")

@@ -3,7 +3,7 @@
 //! The subdirectories of `tests/data/golden/release-*/` have every kind of row and of log entry,
 //! and `tests/data/golden/record` describes their files. A table is compared as the bytes in its
 //! backup, which also have what no response shows, such as epochs and the tickets of waiters. Each
-//! lease in these tables lasts for a day, so no timer changes a table during a test.
+//! lease in these tables lasts for a day, so only the ticks of lingering change it during a test.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_api::committed;
+use quorate_table::{Events, LogCommand, snapshot};
 use serde_json::Value;
 use test_support::nodes::{Nodes, free_port, quorate, stderr};
 
@@ -81,8 +83,7 @@ impl Fixture {
         }
 
         let recorded = decompress(&self.dir.join(backup));
-        let expected = table_of(&recorded);
-        let actual = table_of(&served);
+        let [actual, expected] = &with_equal_ticks([table_of(&served), table_of(&recorded)]);
         let equal_len = actual.iter().zip(expected).take_while(|(one, other)| one == other).count();
         let excerpt = |table: &[u8]| {
             let start = equal_len.saturating_sub(100);
@@ -124,6 +125,22 @@ fn decompress(file: &Path) -> Vec<u8> {
 fn table_of(backup: &[u8]) -> &[u8] {
     let header_len = u32::from_le_bytes(backup[8..12].try_into().unwrap());
     &backup[16 + header_len as usize..]
+}
+
+/// Adds ticks to the table that has fewer. A leader logs one every second while a lease lingers.
+fn with_equal_ticks(tables: [&[u8]; 2]) -> [Vec<u8>; 2] {
+    let decode = |table| committed::decode(|| snapshot::decode_slice(table)).unwrap();
+    let most = tables.map(|table| decode(table).table.ticks()).into_iter().max().unwrap();
+    tables.map(|table| {
+        let mut content = decode(table);
+        if content.table.ticks() == most {
+            return table.to_vec();
+        }
+        while content.table.ticks() < most {
+            content.table.apply_log_command(&LogCommand::Tick, &mut Events::default());
+        }
+        snapshot::encode_to_vec(&content)
+    })
 }
 
 /// Sends a request below `/v1/`, and returns the status and the body of its response.
