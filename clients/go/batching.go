@@ -24,6 +24,9 @@ const (
 	batchBytesMax = 1_920
 	// sharedBytesMax is the size above which a request is sent alone.
 	sharedBytesMax = 1_024
+	// sharedMetaMax is the size of metadata above which parsing it out of a batch's JSON costs more
+	// than a request.
+	sharedMetaMax = 4_096
 	// sharedTimeoutMin is the time below which an attempt cannot afford to wait for a batch.
 	sharedTimeoutMin = 100 * time.Millisecond
 	// timeoutStep is the precision to which the timeouts in one batch are equal.
@@ -56,6 +59,14 @@ type queueKey struct {
 type batcher struct {
 	mu    sync.Mutex
 	byKey map[queueKey]*queue
+	// findsLargeMeta says that the last entry found was large, so that lookups are sent alone.
+	findsLargeMeta atomic.Bool
+}
+
+func (all *batcher) noteLookup(result *response) {
+	if entry, ok := result.value.(*Entry); ok {
+		all.findsLargeMeta.Store(len(entry.Meta) > sharedMetaMax)
+	}
 }
 
 type queue struct {
@@ -86,7 +97,14 @@ type batchedAttempt struct {
 // exchangeShared works like exchange, but may send the request as a part of a batch.
 func (s *server) exchangeShared(
 	ctx context.Context, mode Mode, r *request, epoch string, deadline time.Time,
-) *response {
+) (result *response) {
+	if r.isShareable && !r.isWrite {
+		defer func() { s.batcher.noteLookup(result) }()
+		if s.batcher.findsLargeMeta.Load() {
+			return s.exchange(ctx, mode, r, epoch, deadline)
+		}
+	}
+
 	timeout := time.Until(deadline)
 	if !r.isShareable || timeout < sharedTimeoutMin || len(r.path)+len(r.body) > sharedBytesMax {
 		return s.exchange(ctx, mode, r, epoch, deadline)
@@ -106,7 +124,7 @@ func (s *server) exchangeShared(
 
 	// The batch has the earliest deadline of its attempts, so this wait needs no timer.
 	select {
-	case result := <-attempt.result:
+	case result = <-attempt.result:
 		if result == nil {
 			return s.exchange(ctx, mode, r, epoch, deadline)
 		}

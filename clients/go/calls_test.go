@@ -310,3 +310,31 @@ func TestH13WritesWithTheSameGuardsShareATransactionAndKeepTheirOwnResults(t *te
 	succeeds(t, direct.Unregister(background, prefix))
 	equal(t, writeAll("/late", ErrGuardFailed), callers)
 }
+
+func TestH13LookupsAreSentAloneWhileTheyFindLargeMetadata(t *testing.T) {
+	direct, name := begin(t)
+	must(direct.Register(background, name+"/small", "a"))
+	putLarge(t, name+"/large", 1)
+	link := newLink(t, shared.urls[0])
+	link.intercept(func(http.ResponseWriter, *message) bool {
+		time.Sleep(100 * time.Millisecond)
+		return false
+	})
+	c := connect(t, Config{Timeout: time.Minute}, link.url)
+
+	sharesRequests := func(name string) bool {
+		const callers = 20
+		must(c.Whereis(background, name))
+		errs := make(chan error)
+		for range callers {
+			go func() { errs <- errorOf(c.Whereis(background, name)) }()
+		}
+		for range callers {
+			succeeds(t, <-errs)
+		}
+		return link.count("/lookup") > 0
+	}
+
+	equal(t, sharesRequests(name+"/large"), false)
+	equal(t, sharesRequests(name+"/small"), true)
+}
