@@ -287,10 +287,7 @@ func (l *Lease) onExpiryTimer() {
 // resume makes up for the time for which the lease's timers have stood still.
 func (l *Lease) resume() {
 	l.onExpiryTimer()
-	select {
-	case l.resumed <- struct{}{}:
-	default:
-	}
+	signal(l.resumed)
 }
 
 // keepAlivePeriod allows for one or two lost keep-alives in each TTL.

@@ -444,6 +444,7 @@ fn compact_json<'a>(what: &'static str, json: &'a str) -> Result<Cow<'a, str>, I
             }
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.saturating_sub(1),
+
             b'-' | b'0'..=b'9' => {
                 let is_part = |byte: &u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
                 end = at + json[at..].bytes().take_while(is_part).count();
@@ -454,6 +455,7 @@ fn compact_json<'a>(what: &'static str, json: &'a str) -> Result<Cow<'a, str>, I
                     );
                 }
             }
+
             b'"' => {
                 let has_escape;
                 (end, has_escape) = string_end(json.as_bytes(), at);
@@ -462,6 +464,7 @@ fn compact_json<'a>(what: &'static str, json: &'a str) -> Result<Cow<'a, str>, I
                     return reject(UNREADABLE);
                 }
             }
+
             _ if first.is_ascii_whitespace() => {
                 compact.push_str(&json[uncopied..at]);
                 uncopied = end;
@@ -470,6 +473,7 @@ fn compact_json<'a>(what: &'static str, json: &'a str) -> Result<Cow<'a, str>, I
         }
         at = end;
     }
+
     Ok(if uncopied == 0 { json.into() } else { (compact + &json[uncopied..]).into() })
 }
 

@@ -25,7 +25,7 @@ const WATCH_BYTES: usize = 4 * 1024;
 /// The events that a watch may have fetched from the history when its stream stalls.
 const FETCHED_BYTES: usize = 64 * 1024;
 
-/// What identifies a shared stream. Its client chooses the id, so each tenant has its own ids.
+/// The key of a shared stream. Its client chooses the id, so each tenant has its own ids.
 pub(super) type StreamKey = (Tenant, Mode, String);
 
 /// The encoded events of a watch with its number, and finally `None` in place of an event.
