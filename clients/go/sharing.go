@@ -84,13 +84,9 @@ type sharing struct {
 	shared   *sharedStream
 }
 
-// subscribe adds a watch to the shared stream of a server. It returns nil if the client has few
-// watches there, or if that fails. The caller has to cancel the subscription.
+// subscribe adds a watch to the shared stream of a server. It returns nil if that fails. The caller
+// has to cancel the subscription.
 func (c *Client) subscribe(ctx context.Context, s *server, f Filter, after string) *subscription {
-	if s.watches.Load() <= ownStreamsMax {
-		return nil
-	}
-
 	s.sharedMu.Lock()
 	if s.shared == nil || s.shared.ctx.Err() != nil {
 		s.shared = &sharedStream{

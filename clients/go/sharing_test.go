@@ -70,6 +70,8 @@ func TestM4AWatchThatIsNotReadDelaysNoOtherAndMissesNothing(t *testing.T) {
 		fast = follow(t, c, Filter{NamePrefixes: []string{name}})
 		receive(t, fast)
 	}
+	// Two moves at the same time would share a request.
+	until(t, "the fast watch has moved", func() bool { return link.count("POST") == 1 })
 
 	var isPaused atomic.Bool
 	slow := make(chan string, 100)

@@ -246,10 +246,9 @@ func (w *watcher) follow(ctx context.Context, closeStream context.CancelCauseFun
 		return f
 	}
 
-	s.watches.Add(1)
+	mayMove := s.watches.Add(1) > ownStreamsMax && !w.wasDropped
 	defer s.watches.Add(-1)
 	next := st.next
-	mayMove := !w.wasDropped
 
 	w.failures = failures{}
 	w.state = nil
