@@ -28,7 +28,7 @@ const UNSURE_FOR_MS: u64 = 10_000;
 ///   exists so that clients can return, so a slow start must not use it up.
 /// - Only a starting process can skip the 10 s, by receiving the state of a sure peer. That state
 ///   is out of date once the process has lost its majority or was paused.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Certainty {
     /// The time at which the node becomes sure, unless an update postpones it.
     sure_from_ms: u64,

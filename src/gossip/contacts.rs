@@ -225,6 +225,31 @@ impl Peer {
     }
 }
 
+/// The state of a node's contacts at one moment, as far as its responses report it.
+#[derive(Clone, Copy)]
+pub(crate) struct ContactSummary {
+    /// The number of other voters that are alive, and of all other voters.
+    peers: (usize, usize),
+    /// The time since which the longest absent peer has been down.
+    absent_since_ms: Option<u64>,
+    certainty: Certainty,
+}
+
+impl ContactSummary {
+    /// Returns how current and complete the node's responses are.
+    pub fn provenance(&self, now: Now) -> Provenance {
+        let since_ms = self.absent_since_ms.unwrap_or(now.ms);
+        Provenance {
+            peers: Some(self.peers),
+            is_sure: Some(self.certainty.is_sure(now)),
+            staleness_ms: Some(now.ms.saturating_sub(since_ms)),
+            acks: None,
+            is_reserved: None,
+            incarnation: None,
+        }
+    }
+}
+
 impl PeerContacts {
     pub(crate) fn new(
         me: Incarnation,
@@ -320,21 +345,15 @@ impl PeerContacts {
         2 * (others.matching + own_votes) > others.total + own_votes
     }
 
-    /// Returns how current and complete this node's responses are.
-    pub(crate) fn provenance(&self, now: Now) -> Provenance {
+    /// Returns what the provenance of a response depends on.
+    pub(crate) fn summary(&self) -> ContactSummary {
         // This node may lack any write that a peer has accepted since contact with it was lost.
         let absent = self.joined_peers().filter(|peer| peer.liveness != Liveness::Alive);
-        let absent_since_ms = absent.map(|peer| peer.down_since_ms).min();
-        let staleness_ms = absent_since_ms.map_or(0, |since_ms| now.ms.saturating_sub(since_ms));
-
         let voters = self.count_other_voters(Peer::is_alive);
-        Provenance {
-            peers: Some((voters.matching, voters.total)),
-            is_sure: Some(self.certainty.is_sure(now)),
-            staleness_ms: Some(staleness_ms),
-            acks: None,
-            is_reserved: None,
-            incarnation: None,
+        ContactSummary {
+            peers: (voters.matching, voters.total),
+            absent_since_ms: absent.map(|peer| peer.down_since_ms).min(),
+            certainty: self.certainty,
         }
     }
 

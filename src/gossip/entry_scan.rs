@@ -195,19 +195,19 @@ impl KeyRange {
         };
 
         if self.space == KeySpace::Names {
-            let names = grants.names().range::<str, _>((start, Unbounded));
+            let names = grants.names().range::<_, str>((start, Unbounded));
             let names = names.take_while(|(name, _)| self.matches(name.as_str()));
             return Box::new(names.map(|(name, slot)| (GrantKey::Name(name.clone()), slot)));
         }
 
-        let groups = grants.groups().range::<str, _>((start, Unbounded));
+        let groups = grants.groups().range::<_, str>((start, Unbounded));
         let groups = groups.take_while(|(group, _)| self.matches(group.as_str()));
         Box::new(groups.flat_map(move |(group, members)| {
             let start = match &after {
                 Some(GrantKey::Member(last, member)) if last == group => Excluded(member.as_str()),
                 _ => Unbounded,
             };
-            let members = members.slots.range::<str, _>((start, Unbounded));
+            let members = members.slots.range::<_, str>((start, Unbounded));
             members.map(|(member, slot)| (GrantKey::Member(group.clone(), member.clone()), slot))
         }))
     }

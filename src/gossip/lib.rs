@@ -57,6 +57,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod validate;
+mod view;
 mod window;
 
 // A node, its settings, and the inputs and outputs of a step.
@@ -79,3 +80,4 @@ pub use crate::crdt::charges::GROUP_BYTES;
 pub use crate::crdt::map::ReplicatedMap;
 pub use crate::entry_scan::EntryScan;
 pub use crate::revision::{EventPosition, RevisionParts};
+pub use crate::view::View;

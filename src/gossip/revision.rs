@@ -23,7 +23,6 @@ use std::fmt::Write;
 
 use quorate_api::{Mode, Revision, Token};
 
-use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// The bytes allocated for a response's revision, which are usually enough in a small cluster.
@@ -95,16 +94,9 @@ fn parse_applied(text: &str) -> Option<VersionVector> {
     VersionVector::parse(text)
 }
 
-/// Returns the revision for a response: the map's version vector, and usually `position`.
-pub fn for_response(map: &ReplicatedMap, position: EventPosition) -> Revision {
-    let applied = map.revision();
-
-    // When a lease with many entries is hidden or reappears, reads show that immediately, but its
-    // events are produced over several steps. No position matches the response meanwhile. For
-    // example, if a hidden lease reappears early, some of its entries get no events at all.
-    if map.grants.is_recounting() {
-        return applied;
-    }
+/// Returns the revision for a response, from that of the version vector and a position.
+pub fn for_response(applied: Revision, position: Option<EventPosition>) -> Revision {
+    let Some(position) = position else { return applied };
 
     let mut text = String::with_capacity(TEXT_CAPACITY);
     write!(text, "{applied}~{}", position.text_form()).expect("writing to a string cannot fail");
@@ -114,6 +106,7 @@ pub fn for_response(map: &ReplicatedMap, position: EventPosition) -> Revision {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::crdt::map::ReplicatedMap;
 
     const INCARNATION: Incarnation = Incarnation { node: 3, bits: 0xabc };
     const POSITION: EventPosition = EventPosition { incarnation: INCARNATION, next: 9 };
@@ -128,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_response_revision_contains_the_version_vector_and_a_watch_position() {
-        let parts = RevisionParts::of(&for_response(&map(80), POSITION));
+        let parts = RevisionParts::of(&for_response(map(80).revision(), Some(POSITION)));
         assert_eq!(
             parts,
             RevisionParts { applied: Some(map(80).version), position: Some(POSITION) }
@@ -141,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_long_version_vector_is_replaced_by_a_revision_that_no_other_process_reaches() {
-        let revision = for_response(&map(200), POSITION);
+        let revision = for_response(map(200).revision(), Some(POSITION));
         assert_eq!(revision, Revision::Ap("0.0.0~3.abc.9".into()));
         let parts = RevisionParts::of(&revision);
         assert_eq!(parts, RevisionParts { applied: None, position: Some(POSITION) });

@@ -15,8 +15,7 @@
 //! The JSON of the results is in `wire/body.rs` and `wire/lease.rs`.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use super::entry::Entry;
 use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId};
@@ -83,10 +82,11 @@ pub struct Page {
 }
 
 impl Page {
-    /// Returns the items of a map that match `prefix` and `after`. Does not apply `limit`.
-    pub fn of<'a, K: Ord + Borrow<str>, V>(
+    /// Returns the items of a map that match `prefix` and `after`. Does not apply `limit`. `range`
+    /// returns the map's items between two bounds, in order.
+    pub fn of<'a, K: Borrow<str> + 'a, V: 'a, I: Iterator<Item = (&'a K, &'a V)>>(
         &'a self,
-        map: &'a BTreeMap<K, V>,
+        range: impl FnOnce((Bound<&'a str>, Bound<&'a str>)) -> I,
     ) -> impl Iterator<Item = (&'a K, &'a V)> {
         let prefix = self.prefix.as_str();
         let start = match self.after.as_deref() {
@@ -95,8 +95,7 @@ impl Page {
         };
 
         // The keys with a common prefix are adjacent, so the first other key ends the list.
-        map.range::<str, _>((start, Unbounded))
-            .take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
+        range((start, Unbounded)).take_while(move |(key, _)| (*key).borrow().starts_with(prefix))
     }
 }
 

@@ -27,7 +27,8 @@ use super::visibility::Visibility;
 /// `grants`. Otherwise events would describe the wrong grant.
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
-    pub(super) grants: Vec<CurrentGrant>,
+    /// Shared, because a change after a [`View`](crate::View) copies the neighbouring slots.
+    pub(super) grants: Arc<[CurrentGrant]>,
     /// The *counted* entry, which totals and watch events reflect. When a large lease changes its
     /// state, its slots are updated in batches, and meanwhile this entry lags behind lookups.
     counted: Option<CountedEntry>,

@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use quorate_api::{CredentialName, Entry, Group, Holder, LeaseId, Member, Meta, Name, Token};
 
 use super::change_log::ChangeLog;
@@ -35,6 +36,7 @@ use super::entries::{DigestedGrant, GrantSlot, ShownEntry, revision};
 use super::lease_grants::{BoundGrant, BoundGrants, LeaseDigests};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
+use super::queries::ShownGrants;
 use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
@@ -51,7 +53,7 @@ pub struct ShownTotals {
 /// The members of one group, and how many of them are shown.
 #[derive(Clone, Debug, Default)]
 pub struct GroupMembers {
-    pub slots: BTreeMap<Member, GrantSlot>,
+    pub slots: OrdMap<Member, GrantSlot>,
     /// The number of slots that have a counted entry.
     pub shown: u64,
 }
@@ -78,9 +80,9 @@ impl GroupMembers {
 pub struct GrantTable {
     // The grants, in three indexes.
     /// The index by key, for names. Only the slots have the grants' latest metadata.
-    names: BTreeMap<Name, GrantSlot>,
+    names: OrdMap<Name, GrantSlot>,
     /// The index by key, for members of groups.
-    groups: BTreeMap<Group, GroupMembers>,
+    groups: OrdMap<Group, GroupMembers>,
     /// The index by id (incarnation, then operation number), by which operations refer to grants.
     by_incarnation: BTreeMap<Incarnation, BTreeMap<u64, Arc<Grant>>>,
     /// The index by lease, which omits the grants that have none.
@@ -129,12 +131,21 @@ impl GrantTable {
         self.totals
     }
 
-    pub fn names(&self) -> &BTreeMap<Name, GrantSlot> {
+    pub fn names(&self) -> &OrdMap<Name, GrantSlot> {
         &self.names
     }
 
-    pub fn groups(&self) -> &BTreeMap<Group, GroupMembers> {
+    pub fn groups(&self) -> &OrdMap<Group, GroupMembers> {
         &self.groups
+    }
+
+    /// Returns a copy of all that lookups read, which shares its memory with this table.
+    pub fn shown(&self) -> ShownGrants {
+        ShownGrants {
+            names: self.names.clone(),
+            groups: self.groups.clone(),
+            visibility: self.visibility.clone(),
+        }
     }
 
     /// Returns the grants of this holder's key, including those of other owners of the name.
@@ -228,9 +239,7 @@ impl GrantTable {
 
         self.change_slot(&grant.holder, |slot, charges| {
             charges.add_grant(&current);
-            // Nearly every slot only ever has one grant, so avoid `Vec`'s initial capacity of four.
-            slot.grants.reserve_exact(1);
-            slot.grants.push(current);
+            slot.grants = slot.grants.iter().cloned().chain([current]).collect();
         });
     }
 
@@ -244,9 +253,9 @@ impl GrantTable {
 
         self.unbind(&grant);
         self.change_slot(&grant.holder, |slot, charges| {
-            for current in slot.grants.extract_if(.., |current| current.grant.id == id) {
-                charges.remove_grant(&current);
-            }
+            let is_removed = |current: &&CurrentGrant| current.grant.id == id;
+            slot.grants.iter().filter(is_removed).for_each(|current| charges.remove_grant(current));
+            slot.grants = slot.grants.iter().filter(|it| !is_removed(it)).cloned().collect();
         });
 
         self.record_removal(&grant);
@@ -299,7 +308,8 @@ impl GrantTable {
         }
 
         self.change_slot(&grant.holder, |slot, charges| {
-            if let Some(current) = slot.grants.iter_mut().find(|current| current.grant.id == id) {
+            let grants = Arc::make_mut(&mut slot.grants);
+            if let Some(current) = grants.iter_mut().find(|current| current.grant.id == id) {
                 charges.remove_grant(current);
                 *current = changed;
                 charges.add_grant(current);

@@ -224,9 +224,10 @@ impl TimerTable {
             Some(credential) => (None, self.by_credential.get(credential)),
         };
 
-        let all = all.map(|leases| page.of(leases).map(|(lease, _)| lease));
-        let own = own.map(|leases| page.of(leases).map(|(lease, _)| lease));
-        all.into_iter().flatten().chain(own.into_iter().flatten())
+        let all = all.map(|leases| page.of(|range| leases.range::<str, _>(range)));
+        let own = own.map(|leases| page.of(|range| leases.range::<str, _>(range)));
+        let all = all.into_iter().flatten().map(|(lease, _)| lease);
+        all.chain(own.into_iter().flatten().map(|(lease, _)| lease))
     }
 
     /// Returns the incarnations that have timers.

@@ -153,13 +153,7 @@ impl ReplicatedMap {
 
     /// Returns an operation that a revision's version vector covers but this map lacks, if any.
     pub fn first_missing(&self, wanted: &VersionVector) -> Option<OpId> {
-        if let Some(missing) = self.version.first_missing(wanted) {
-            return Some(missing);
-        }
-
-        // The revision may omit the incarnations of a published list (protocol A14). It can be
-        // expanded only now that this node is known to have applied the list's operation.
-        self.version.first_missing(&self.closed.expand(wanted))
+        self.closed.first_missing(&self.version, wanted)
     }
 
     /// Returns the version vector as a revision for clients.

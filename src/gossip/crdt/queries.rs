@@ -4,36 +4,46 @@
 //! `include_hidden` it also sees *hidden* entries: the nodes that kept their leases alive have gone
 //! silent, so their clients may be dead, or on the other side of a partition.
 
-use std::collections::BTreeMap;
-
+use imbl::OrdMap;
 use quorate_api::{
-    Entry, Group, GroupCount, NodeId, Page, Query, QueryResult, Rejection, Token, truncate_page,
+    Entry, Group, GroupCount, Name, NodeId, Page, Query, QueryResult, Rejection, Token,
+    truncate_page,
 };
 
 use super::entries::{GrantSlot, ShownEntry};
-use super::grants::GrantTable;
+use super::grants::GroupMembers;
+use super::visibility::Visibility;
 
-/// Evaluates a query against these grants. Lease queries need the timers, so the caller must handle
-/// them itself. Here they find nothing.
-pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> QueryResult {
-    let view = QueryView { grants, include_hidden };
-    match query {
-        Query::Whereis { name, token } => view.look_up(grants.names().get(name), *token),
-        Query::Membership { group, member, token } => {
-            let slot = grants.groups().get(group).and_then(|members| members.slots.get(member));
-            view.look_up(slot, *token)
+/// The parts of a [`GrantTable`](super::grants::GrantTable) that decide which entries are shown.
+pub struct ShownGrants {
+    pub(super) names: OrdMap<Name, GrantSlot>,
+    pub(super) groups: OrdMap<Group, GroupMembers>,
+    pub(super) visibility: Visibility,
+}
+
+impl ShownGrants {
+    /// Evaluates a query. Lease queries need the timers, so the caller must handle them itself.
+    /// Here they find nothing.
+    pub fn query(&self, query: &Query, include_hidden: bool) -> QueryResult {
+        let view = QueryView { grants: self, include_hidden };
+        match query {
+            Query::Whereis { name, token } => view.look_up(self.names.get(name), *token),
+            Query::Membership { group, member, token } => {
+                let slot = self.groups.get(group).and_then(|members| members.slots.get(member));
+                view.look_up(slot, *token)
+            }
+            Query::Names { page } => view.list_names(page),
+            Query::Members { group, page, node } => view.list_members(group, page, *node),
+            Query::Groups { page } => view.list_groups(page),
+            Query::Lease { .. } => QueryResult::Rejected(Rejection::LeaseUnknown),
+            Query::Leases { .. } => QueryResult::Leases { leases: Vec::new(), next: None },
         }
-        Query::Names { page } => view.list_names(page),
-        Query::Members { group, page, node } => view.list_members(group, page, *node),
-        Query::Groups { page } => view.list_groups(page),
-        Query::Lease { .. } => QueryResult::Rejected(Rejection::LeaseUnknown),
-        Query::Leases { .. } => QueryResult::Leases { leases: Vec::new(), next: None },
     }
 }
 
 /// The entries that one query can see.
 struct QueryView<'a> {
-    grants: &'a GrantTable,
+    grants: &'a ShownGrants,
     include_hidden: bool,
 }
 
@@ -69,25 +79,27 @@ impl QueryView<'_> {
     }
 
     fn list_names(&self, page: &Page) -> QueryResult {
-        let entries = page.of(self.grants.names()).map(|(name, slot)| (name, self.entry(slot)));
+        let slots = page.of(|range| self.grants.names.range::<_, str>(range));
+        let entries = slots.map(|(name, slot)| (name, self.entry(slot)));
         QueryResult::entries(entries, page.limit)
     }
 
     /// Lists the members of a group, or only those that joined through `node`. An unknown group has
     /// no members.
     fn list_members(&self, group: &Group, page: &Page, node: Option<NodeId>) -> QueryResult {
-        let no_members = BTreeMap::new();
-        let slots = self.grants.groups().get(group).map_or(&no_members, |members| &members.slots);
+        let no_members = OrdMap::new();
+        let slots = self.grants.groups.get(group).map_or(&no_members, |members| &members.slots);
 
         let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
-        let entries =
-            page.of(slots).map(|(member, slot)| (member, self.entry(slot).filter(is_wanted)));
+        let slots = page.of(|range| slots.range::<_, str>(range));
+        let entries = slots.map(|(member, slot)| (member, self.entry(slot).filter(is_wanted)));
         QueryResult::entries(entries, page.limit)
     }
 
     /// Lists the groups that have visible members. Hidden members are never counted.
     fn list_groups(&self, page: &Page) -> QueryResult {
-        let counts = page.of(self.grants.groups()).map(|(group, members)| {
+        let groups = page.of(|range| self.grants.groups.range::<_, str>(range));
+        let counts = groups.map(|(group, members)| {
             let count = members.shown;
             (group, (count > 0).then(|| GroupCount { group: group.clone(), count }))
         });

@@ -309,7 +309,9 @@ impl ReplicatedMap {
             .map(|(lease, timers)| (StateKey::Lease(lease.clone()), StateItem::Timers(timers)));
         let records = range_from(self.records.all(), record_start)
             .map(|(loser, record)| (StateKey::Loser(*loser), StateItem::Record(record)));
-        let names = range_from(self.grants.names(), name_start)
+        let names = name_start
+            .into_iter()
+            .flat_map(|start| self.grants.names().range::<_, Name>((start, Unbounded)))
             .map(|(name, slot)| (StateKey::Name(name.clone()), StateItem::Grants(slot.all())));
 
         leases.chain(records).chain(names).chain(self.members_after(last_member))
@@ -321,14 +323,14 @@ impl ReplicatedMap {
         last: Option<(&Group, &Member)>,
     ) -> impl Iterator<Item = KeyedItem<'_>> {
         let first_group = last.map_or(Unbounded, |(group, _)| Included(group));
-        let groups = self.grants.groups().range::<Group, _>((first_group, Unbounded));
+        let groups = self.grants.groups().range::<_, Group>((first_group, Unbounded));
 
         groups.flat_map(move |(group, members)| {
             let start = match last {
                 Some((last_group, last_member)) if last_group == group => Excluded(last_member),
                 _ => Unbounded,
             };
-            members.slots.range::<Member, _>((start, Unbounded)).map(|(member, slot)| {
+            members.slots.range::<_, Member>((start, Unbounded)).map(|(member, slot)| {
                 (StateKey::Member(group.clone(), member.clone()), StateItem::Grants(slot.all()))
             })
         })

@@ -310,6 +310,13 @@ impl Baselines {
             .map(|(_, incarnations)| &**incarnations)
     }
 
+    /// Returns an operation that a revision's vector covers but `version` lacks, if any.
+    pub fn first_missing(&self, version: &VersionVector, wanted: &VersionVector) -> Option<OpId> {
+        // The revision may omit the incarnations of a published list (protocol A14). It can be
+        // expanded only once this node is known to have applied the list's operation.
+        version.first_missing(wanted).or_else(|| version.first_missing(&self.expand(wanted)))
+    }
+
     /// Expands a shortened revision to the full vector. This node must cover the revision.
     ///
     /// Without a matching baseline, the revision is taken to be complete. That is also the result

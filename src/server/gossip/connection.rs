@@ -126,7 +126,7 @@ impl ConnectionTask {
     /// waits for its state even if the handshake is slow (protocol A13).
     fn report_acceptance(&self) {
         if self.channel == Channel::Operations {
-            self.runtime.write_core().start_waiting_for(self.peer);
+            self.runtime.change_core(|core| core.start_waiting_for(self.peer));
         }
     }
 
@@ -136,14 +136,15 @@ impl ConnectionTask {
         if self.channel != Channel::Operations {
             return;
         }
-        let mut core = self.runtime.write_core();
-        core.stop_waiting_for(self.peer);
+        self.runtime.change_core(|core| {
+            core.stop_waiting_for(self.peer);
 
-        // The first rejection after a connection shows that the peer is gone (protocol A16).
-        // Further ones say nothing new, and a firewall may send them forever.
-        if was_connected {
-            core.refused(self.peer, self.runtime.now());
-        }
+            // The first rejection after a connection shows that the peer is gone (protocol A16).
+            // Further ones say nothing new, and a firewall may send them forever.
+            if was_connected {
+                core.refused(self.peer, self.runtime.now());
+            }
+        });
     }
 
     /// Sends over a connection until it breaks, or until the peer stops responding to pings.

@@ -35,10 +35,10 @@ use quorate_gossip::{
     Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector, catch_up_ms_max,
     must_catch_up,
 };
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::runtime::GossipRuntime;
+use super::waiters::{wait_for, wait_until};
 use super::watch;
 use crate::limits::{Budget, TableAdmission, TableLimits, TableUsage, WindowPermit, growth_of};
 use crate::registry::{
@@ -241,9 +241,20 @@ impl Registry for GossipRegistry {
         options: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         self.prepare_read(options).await?;
-        let core = self.runtime.read_core();
+
+        // Only the core has the timers of leases.
+        if matches!(query, Query::Lease { .. } | Query::Leases { .. }) {
+            let core = self.runtime.read_core();
+            let now = self.runtime.now();
+            return Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)));
+        }
+
+        let view = self.runtime.view();
         let now = self.runtime.now();
-        Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)))
+        let reply = view.reply(view.query(&query, options.include_hidden), now);
+        #[cfg(feature = "injected-bugs")]
+        self.runtime.read_core().observe_read(&query, options.include_hidden, &reply, now);
+        Ok(reply)
     }
 
     async fn look_up(
@@ -252,10 +263,9 @@ impl Registry for GossipRegistry {
         options: &QueryOptions,
     ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         self.prepare_read(options).await?;
-        let core = self.runtime.read_core();
-        let now = self.runtime.now();
-        let entries = look_up_each(names, |query| core.query(query, options.include_hidden, now));
-        Ok(self.reply(&core, now, entries))
+        let view = self.runtime.view();
+        let entries = look_up_each(names, |query| view.query(query, options.include_hidden));
+        Ok(view.reply(entries, self.runtime.now()))
     }
 
     async fn watch(
@@ -298,7 +308,7 @@ impl Registry for GossipRegistry {
     }
 
     async fn ready(&self, _deadline: Instant) -> Result<(), FailureReason> {
-        if self.runtime.read_core().is_serving() { Ok(()) } else { Err(FailureReason::Starting) }
+        if self.runtime.view().is_serving { Ok(()) } else { Err(FailureReason::Starting) }
     }
 }
 
@@ -550,7 +560,7 @@ impl GossipRegistry {
 
     /// Waits until this node's copy is as new as the client requires.
     async fn prepare_read(&self, options: &QueryOptions) -> Result<(), QueryFailure> {
-        if !self.runtime.read_core().is_serving() {
+        if !self.runtime.view().is_serving {
             return Err(QueryFailure(FailureReason::Starting));
         }
 
@@ -666,32 +676,4 @@ fn time_left_ms(deadline: Instant) -> u64 {
 /// Returns the latest time that still allows sending a response before the deadline.
 fn respond_by(deadline: Instant) -> Instant {
     deadline - RESPONSE_MARGIN.min(deadline.saturating_duration_since(Instant::now()))
-}
-
-/// Waits until `condition` holds, checking after each notification. Returns false on timeout.
-async fn wait_until(changes: &Notify, timeout: Instant, condition: impl Fn() -> bool) -> bool {
-    wait_for(changes, timeout, move || condition().then_some(())).await.is_some()
-}
-
-/// Calls `check` now and after each notification, until it returns a value. Returns `None` on
-/// timeout.
-async fn wait_for<T>(
-    changes: &Notify,
-    timeout: Instant,
-    check: impl Fn() -> Option<T>,
-) -> Option<T> {
-    loop {
-        let notified = changes.notified();
-        tokio::pin!(notified);
-
-        // Register before checking, so that no notification is missed.
-        notified.as_mut().enable();
-        if let Some(value) = check() {
-            return Some(value);
-        }
-
-        if tokio::time::timeout_at(timeout, notified).await.is_err() {
-            return None;
-        }
-    }
 }

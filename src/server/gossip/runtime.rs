@@ -6,12 +6,13 @@
 //! such as "send this message", which [`GossipRuntime::step`] carries out:
 //!
 //! ```text
-//! lock the core -> run the step -> append its events to the feed
+//! lock the core -> run the step -> append its events to the feed -> publish a view
 //! unlock        -> wake the watchers -> send messages, and wake the waiting requests
 //! ```
 //!
-//! The lock is never held across an await. A request that has to wait, such as a read for an
-//! operation that has not arrived, sleeps on one of the runtime's signals until an effect wakes it.
+//! Lookups and lists read the latest [`View`], and so never wait for a step. The lock is never held
+//! across an await. A request that has to wait, such as a read for an operation that has not
+//! arrived, sleeps on one of the runtime's signals until an effect wakes it.
 //!
 //! The *clock mark* is an upper bound on the timestamps that this node has issued, from which the
 //! clock can continue after a restart. [`clock_mark`] has the file, and this module writes it in
@@ -19,13 +20,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use arc_swap::{ArcSwap, Guard};
 use quorate_api::{ChangeSet, NodeId};
 use quorate_gossip::{
     ArbiterResponse, Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS,
-    VersionVector,
+    VersionVector, View,
 };
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -49,9 +51,12 @@ const MARK_POLL_PERIOD: Duration = Duration::from_millis(1);
 ///
 /// - Events are appended to `feed` under the lock of `core`, so that the feed and the core agree on
 ///   the event numbers.
+/// - `view` is replaced under that lock too, so that no response, event or message reveals a change
+///   that a later read could miss.
 /// - Effects are carried out after that lock is released, because some of them read the core.
 pub struct GossipRuntime {
     core: RwLock<Core>,
+    view: ArcSwap<View>,
     env: Env,
     /// The reading of the boot clock at which the core's time was zero.
     started_ms: u64,
@@ -116,6 +121,7 @@ impl GossipRuntime {
     ) -> Self {
         let covered_timestamp = AtomicU64::new(mark.durable());
         Self {
+            view: ArcSwap::from_pointee(core.view()),
             core: RwLock::new(core),
             started_ms: env.clock.boot_ms(),
             peers: RwLock::default(),
@@ -136,10 +142,22 @@ impl GossipRuntime {
         }
     }
 
-    /// Locks the core for writing. A change that has effects or events needs [`Self::step`]
-    /// instead.
-    pub fn write_core(&self) -> RwLockWriteGuard<'_, Core> {
-        self.core.write().expect("no panic while held")
+    /// Changes the core, and publishes its view. A change that has effects or events needs
+    /// [`Self::step`] instead.
+    pub fn change_core<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
+        let mut core = self.core.write().expect("no panic while held");
+        let result = change(&mut core);
+        let former = self.view.swap(Arc::new(core.view()));
+
+        // Freeing the nodes that the change has replaced need not delay the next one.
+        drop(core);
+        drop(former);
+        result
+    }
+
+    /// Returns the entries as the last change has left them, without waiting for the current one.
+    pub fn view(&self) -> Guard<Arc<View>> {
+        self.view.load()
     }
 
     /// Locks the core for reading.
@@ -164,8 +182,7 @@ impl GossipRuntime {
     /// Does one step of the core, and carries out its effects.
     pub fn step<T>(self: &Arc<Self>, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
         let mut effects = Effects::new();
-        let (result, has_events) = {
-            let mut core = self.write_core();
+        let (result, has_events) = self.change_core(|core| {
             let result = core.step(self.now(), &mut effects, work);
 
             let events = core.take_events();
@@ -175,7 +192,7 @@ impl GossipRuntime {
                 self.feed.append(events);
             }
             (result, has_events)
-        };
+        });
 
         // Watchers and peers are notified only now that the core is unlocked.
         if has_events {
@@ -194,11 +211,12 @@ impl GossipRuntime {
         }
 
         // Check again, because another watch may have taken the write lock first.
-        let mut core = self.write_core();
-        if !core.makes_events() {
-            core.start_events();
-            self.feed.restart(core.position().next);
-        }
+        self.change_core(|core| {
+            if !core.makes_events() {
+                core.start_events();
+                self.feed.restart(core.position().next);
+            }
+        });
     }
 
     fn apply_effect(self: &Arc<Self>, effect: Effect) {
@@ -280,6 +298,10 @@ impl GossipRuntime {
 
     /// Waits until this node has applied `wanted`. Returns false on timeout.
     pub async fn await_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
+        if self.view().has_applied(wanted) {
+            return true;
+        }
+
         loop {
             let mut waiter = {
                 // Add the waiter under the lock, so that it cannot miss an operation.

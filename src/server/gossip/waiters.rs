@@ -8,14 +8,14 @@
 //!   That *peer request* carries an id, and each response with the id is delivered to the waiter.
 //!
 //! Both tables return a guard that removes the entry when it is dropped, so a request that times
-//! out or is cancelled leaves nothing behind.
+//! out or is cancelled leaves nothing behind. Other requests use [`wait_for`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use quorate_gossip::{Incarnation, OpId, VersionVector};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// The waiters for the operations of each incarnation. Removing a waiter wakes it.
@@ -167,6 +167,34 @@ impl<T> PendingPeerRequest<'_, T> {
 impl<T> Drop for PendingPeerRequest<'_, T> {
     fn drop(&mut self) {
         self.requests.lock().remove(&self.id);
+    }
+}
+
+/// Waits until `condition` holds, checking after each notification. Returns false on timeout.
+pub async fn wait_until(changes: &Notify, timeout: Instant, condition: impl Fn() -> bool) -> bool {
+    wait_for(changes, timeout, move || condition().then_some(())).await.is_some()
+}
+
+/// Calls `check` now and after each notification, until it returns a value. Returns `None` on
+/// timeout.
+pub async fn wait_for<T>(
+    changes: &Notify,
+    timeout: Instant,
+    check: impl Fn() -> Option<T>,
+) -> Option<T> {
+    loop {
+        let notified = changes.notified();
+        tokio::pin!(notified);
+
+        // Register before checking, so that no notification is missed.
+        notified.as_mut().enable();
+        if let Some(value) = check() {
+            return Some(value);
+        }
+
+        if timeout_at(timeout, notified).await.is_err() {
+            return None;
+        }
     }
 }
 

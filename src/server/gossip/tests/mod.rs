@@ -40,6 +40,46 @@ async fn a_single_node_serves_immediately() {
     node.stop().await;
 }
 
+/// In a build with injected bugs, a query also shows its result to the core's observer.
+#[cfg(not(feature = "injected-bugs"))]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_neither_waits_for_a_write_nor_sees_a_part_of_it() {
+    use quorate_api::{Consistency, QueryResult};
+
+    use crate::registry::QueryOptions;
+    use crate::tests::clusters::gossip::names;
+
+    let cluster = Cluster::start(1).await;
+    let seen = cluster.execute(1, register("a", "o"), 1).await.revision;
+    let registry = &cluster.nodes[&1].gossip.registry;
+
+    let (began, has_begun) = tokio::sync::oneshot::channel();
+    let (resume, resumed) = std::sync::mpsc::channel();
+    let runtime = registry.runtime.clone();
+    let write = std::thread::spawn(move || {
+        runtime.step(|core, now, _| {
+            core.execute(None, &register("b", "o"), now);
+            began.send(()).unwrap();
+            resumed.recv_timeout(Duration::from_secs(10)).is_ok()
+        })
+    });
+    has_begun.await.unwrap();
+
+    let options = QueryOptions {
+        min_revision: Some(seen.into()),
+        ..QueryOptions::new(soon(), Consistency::Local)
+    };
+    let listed = registry.query(names(), &options).await.unwrap().value;
+    let both = ["a".parse().unwrap(), "b".parse().unwrap()];
+    let found = registry.look_up(&both, &options).await.unwrap().value;
+    let _ = resume.send(());
+
+    assert!(write.join().unwrap(), "the reads have waited for the write");
+    assert!(matches!(listed, QueryResult::Entries { entries, .. } if entries.len() == 1));
+    assert!(matches!(found[..], [Some(_), None]), "{found:?}");
+    assert_eq!(cluster.owner(1, "b").await.as_deref(), Some("o"));
+}
+
 /// A node knows of no conflicts until it has its peers' state, although the cluster may have some.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
