@@ -44,20 +44,6 @@ impl Core {
         }
     }
 
-    /// Reports a read of a [`View`] to the simulation, which compares it with this core.
-    #[cfg(feature = "injected-bugs")]
-    pub fn observe_read(
-        &self,
-        query: &Query,
-        include_hidden: bool,
-        reply: &quorate_api::Reply<QueryResult>,
-        now: Now,
-    ) {
-        observe!(self.replica, Queried { query, include_hidden, result: &reply.value });
-        observe!(self.replica, Revision(&reply.revision));
-        observe!(self.replica, Provenance(&reply.provenance, now));
-    }
-
     /// Returns the conflict records after the one with this id, the oldest first.
     pub fn conflicts(&self, after: Option<&RecordId>, limit: usize) -> Vec<ConflictRecord> {
         let after = after.and_then(|id| OpId::parse(id.as_str()));
@@ -150,5 +136,19 @@ impl Core {
     pub fn is_behind(&self, node: NodeId) -> bool {
         let Some(peer) = self.contacts.peers.get(&node) else { return false };
         peer.applied.get(self.replica.incarnation) < self.replica.own_number()
+    }
+}
+
+/// Reports the reads of a [`View`] to the simulation, which compares them with this core.
+#[cfg(feature = "injected-bugs")]
+#[doc(hidden)]
+impl Core {
+    pub fn observe_query(&self, query: &Query, include_hidden: bool, result: &QueryResult) {
+        observe!(self.replica, Queried { query, include_hidden, result });
+    }
+
+    pub fn observe_reply<T>(&self, reply: &quorate_api::Reply<T>, now: Now) {
+        observe!(self.replica, Revision(&reply.revision));
+        observe!(self.replica, Provenance(&reply.provenance, now));
     }
 }

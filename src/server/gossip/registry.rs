@@ -249,12 +249,7 @@ impl Registry for GossipRegistry {
             return Ok(self.reply(&core, now, core.query(&query, options.include_hidden, now)));
         }
 
-        let view = self.runtime.view();
-        let now = self.runtime.now();
-        let reply = view.reply(view.query(&query, options.include_hidden), now);
-        #[cfg(feature = "injected-bugs")]
-        self.runtime.read_core().observe_read(&query, options.include_hidden, &reply, now);
-        Ok(reply)
+        Ok(self.read_view(options, |evaluate| evaluate(&query)))
     }
 
     async fn look_up(
@@ -263,9 +258,7 @@ impl Registry for GossipRegistry {
         options: &QueryOptions,
     ) -> Result<Reply<Vec<Option<Entry>>>, QueryFailure> {
         self.prepare_read(options).await?;
-        let view = self.runtime.view();
-        let entries = look_up_each(names, |query| view.query(query, options.include_hidden));
-        Ok(view.reply(entries, self.runtime.now()))
+        Ok(self.read_view(options, |evaluate| look_up_each(names, evaluate)))
     }
 
     async fn watch(
@@ -488,6 +481,27 @@ impl GossipRegistry {
             }
             Ok(work(core, now))
         })
+    }
+
+    /// Lets `read` evaluate queries, all of which see the latest view.
+    fn read_view<T>(
+        &self,
+        options: &QueryOptions,
+        read: impl FnOnce(&dyn Fn(&Query) -> QueryResult) -> T,
+    ) -> Reply<T> {
+        let view = self.runtime.view();
+        let value = read(&|query| {
+            let result = view.query(query, options.include_hidden);
+            #[cfg(feature = "injected-bugs")]
+            self.runtime.read_core().observe_query(query, options.include_hidden, &result);
+            result
+        });
+
+        let now = self.runtime.now();
+        let reply = view.reply(value, now);
+        #[cfg(feature = "injected-bugs")]
+        self.runtime.read_core().observe_reply(&reply, now);
+        reply
     }
 
     fn reply<T>(&self, core: &Core, now: Now, value: T) -> Reply<T> {
