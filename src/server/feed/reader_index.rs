@@ -8,10 +8,7 @@
 //! A signal stores only the number of the first wanted event. The reader skips ahead to that event,
 //! resets the signal, and filters the following events itself.
 
-#![allow(
-    clippy::disallowed_types,
-    reason = "no result depends on the iteration order of these hash maps"
-)]
+#![allow(clippy::disallowed_types, reason = "the only iteration over these hash maps is sorted")]
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -131,8 +128,11 @@ impl ReaderIndex {
     /// Wakes every reader to read from this event on.
     pub fn wake_all(&self, number: u64) {
         let indexes = [&self.by_name, &self.by_group].into_iter();
-        let lists = indexes.flat_map(|index| index.keys.values().chain(index.prefixes.values()));
-        for signal in lists.flatten().chain(&self.unfiltered) {
+        let mut lists = Vec::from_iter(indexes.flat_map(|it| it.keys.iter().chain(&it.prefixes)));
+
+        // A simulated run repeats only if its tasks wake in the same order.
+        lists.sort_by_key(|(key, _)| *key);
+        for signal in lists.into_iter().flat_map(|(_, list)| list).chain(&self.unfiltered) {
             signal.raise(number, SOLE_READER);
         }
     }

@@ -255,3 +255,23 @@ async fn a_reader_that_skips_while_the_first_event_is_renumbered_misses_nothing(
     feed.publish();
     assert_eq!(reader.read(10).unwrap().len(), 1);
 }
+
+/// Seed 813400 of the simulation gave different runs without this.
+#[tokio::test]
+async fn a_restart_wakes_the_readers_in_the_order_of_their_keys() {
+    let feed = Feed::of_events(1, usize::MAX);
+    let mut tasks = tokio::task::JoinSet::new();
+    for key in 10..30 {
+        let names = vec![key.to_string().parse().unwrap()];
+        let mut reader = feed.reader(&Filter { names, ..Filter::default() });
+        is_woken(&mut reader);
+        tasks.spawn(async move {
+            reader.changed().await;
+            key
+        });
+    }
+    tokio::task::yield_now().await;
+
+    feed.restart(5);
+    assert_eq!(tasks.join_all().await, Vec::from_iter(10..30));
+}
