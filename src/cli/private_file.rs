@@ -22,6 +22,9 @@ pub(crate) fn resolve(file: &Path) -> io::Result<PathBuf> {
     match fs::metadata(file) {
         Ok(metadata) if metadata.is_file() => fs::canonicalize(file),
         Ok(_) => Err(io::Error::other("it is not a regular file: name one")),
+        Err(_) if file.as_os_str().as_encoded_bytes().ends_with(b"/") => {
+            Err(io::Error::other("there is no such directory: create it, or name a file"))
+        }
         Err(_) => path::absolute(file),
     }
 }

@@ -432,6 +432,10 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
     let done = quorate(&["backup", file.to_str().unwrap(), "--endpoints", &url]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
     assert_eq!(std::fs::read(&file).unwrap(), whole);
+
+    let missing = format!("{}/missing/", dir.path().display());
+    let done = quorate(&["backup", &missing, "--endpoints", &url]);
+    assert!(stderr(&done).contains("no such directory: create it"), "{}", stderr(&done));
 }
 
 #[test]
