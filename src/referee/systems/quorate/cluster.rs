@@ -28,7 +28,7 @@ use super::client::{self, ConsistencyOptions, RegistryClient};
 use super::editor::Editor;
 use super::node::Node;
 use super::saver::Saver;
-use super::teller::Teller;
+use super::teller::{self, Teller};
 use super::{POLL_PERIOD, watch};
 use crate::shared::facts::{Fact, FactKind};
 use crate::shared::faults::actions::ActionName;
@@ -114,6 +114,22 @@ impl Cluster {
                 }
                 sleep(POLL_PERIOD).await;
             }
+        }
+        Ok(())
+    }
+
+    /// Writes what the applications need from their start on.
+    pub async fn prepare_applications(&self) -> anyhow::Result<()> {
+        if self.mode != Mode::Cp {
+            return Ok(());
+        }
+
+        let urls = self.nodes.values().map(|node| format!("http://{}", node.addresses.http));
+        let client = Client::builder().mode(self.mode).endpoints(urls).build()?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        while let Err(error) = teller::open_bank(&client).await {
+            ensure!(Instant::now() < deadline, "the first writes have failed: {error}");
+            sleep(POLL_PERIOD).await;
         }
         Ok(())
     }

@@ -113,6 +113,7 @@ impl System for Quorate {
 
             let cluster = self.start_nodes(leader, nodes)?;
             let Err(error) = cluster.wait_until_ready().await else {
+                cluster.prepare_applications().await?;
                 return Ok(Box::new(cluster));
             };
             if starts == STARTS_MAX || !cluster.nodes.values().any(Node::is_port_taken) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Action, BATCH_LEN_MAX, Entry, Filter, Group, Meta, NodeId, PAGE_LIMIT_MAX};
-use quorate_client::{Call, Client, WatchUpdate};
+use quorate_client::{Call, Client, Error, WatchUpdate};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -27,12 +27,21 @@ struct Account {
     balance: i64,
 }
 
+/// Creates the empty accounts. Do this before the run, whose first fault could otherwise keep every
+/// list short.
+pub async fn open_bank(client: &Client) -> Result<(), Error> {
+    let join = |number| client.join(bank_group(), format!("m{number}")).action();
+    let accounts = (0..=PAGE_LIMIT_MAX).map(join).collect::<Result<Vec<_>, _>>()?;
+    for accounts in accounts.chunks(BATCH_LEN_MAX / 10) {
+        client.call(Call::batch(client.mode(), accounts)).await?;
+    }
+    Ok(())
+}
+
 /// The teller beside one server of `cp`.
 pub struct Teller {
     run: Arc<dyn ApplicationHost>,
     home: NodeId,
-    /// True for the one teller that opens the empty accounts.
-    opens_bank: bool,
     pause: Duration,
     bank: Group,
     client: Client,
@@ -44,7 +53,6 @@ impl Teller {
         Self {
             run: applications.run.clone(),
             home: applications.home,
-            opens_bank: applications.homes.first() == Some(&applications.home),
             pause: PAUSE_PER_TELLER * applications.homes.len() as u32,
             bank: bank_group().parse().expect("the name is valid"),
             client: applications.builder_with_endpoints().build().expect("the URLs are valid"),
@@ -58,16 +66,6 @@ impl Teller {
     }
 
     async fn list_during_transfers(&self) {
-        if self.opens_bank {
-            let accounts =
-                Vec::from_iter((0..PAGE_LIMIT_MAX).map(|it| self.join(format!("m{it}"), 0)));
-            for accounts in accounts.chunks(BATCH_LEN_MAX / 10) {
-                while self.client.call(Call::batch(self.client.mode(), accounts)).await.is_err() {
-                    sleep(self.pause).await;
-                }
-            }
-        }
-
         let mut amounts = 1..;
         loop {
             let transfers = async {
@@ -108,13 +106,13 @@ impl Teller {
         request.action().expect("the name is valid")
     }
 
-    /// Audits the copy that a watch keeps after each change, whereas a `LocalCopy` could skip some.
+    /// Audits the copy that a watch keeps in each state, whereas a `LocalCopy` could skip some.
     async fn audit_local_copy(&self) {
         let filter = Filter { groups: vec![self.bank.clone()], ..Filter::default() };
         let mut watch = self.client.watch(filter).with_state();
         let mut next_record = Instant::now();
         while let Ok(update) = watch.next().await {
-            if !matches!(update, WatchUpdate::Change(_)) {
+            if !matches!(update, WatchUpdate::Synced | WatchUpdate::Change(_)) {
                 continue;
             }
 
