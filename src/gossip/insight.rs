@@ -26,7 +26,7 @@ use quorate_api::{
 use crate::clock::Now;
 use crate::conflicts::ConflictResolver;
 use crate::contacts::{Liveness, Peer, PeerContacts};
-pub use crate::core::tests::leftovers;
+pub use crate::core::tests::{leftovers, report_query, report_reply};
 pub use crate::crdt::lease_timers::LeaseTimer;
 pub use crate::crdt::losses::LossRecord;
 pub use crate::crdt::operation::{

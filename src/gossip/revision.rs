@@ -23,6 +23,7 @@ use std::fmt::Write;
 
 use quorate_api::{Mode, Revision, Token};
 
+use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// The bytes allocated for a response's revision, which are usually enough in a small cluster.
@@ -41,6 +42,15 @@ impl EventPosition {
     /// Returns a revision that contains only this position.
     pub fn revision(self) -> Revision {
         Revision::Ap(self.text_form().to_string().into())
+    }
+
+    /// Returns this latest position of a map, if it matches the entries that reads show.
+    ///
+    /// When a lease with many entries is hidden or reappears, reads show that immediately, but its
+    /// events are produced over several steps. No position matches the entries meanwhile. For
+    /// example, if a hidden lease reappears early, some of its entries get no events at all.
+    pub(crate) fn of_entries(self, map: &ReplicatedMap) -> Option<Self> {
+        if map.grants.is_recounting() { None } else { Some(self) }
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -106,7 +116,6 @@ pub fn for_response(applied: Revision, position: Option<EventPosition>) -> Revis
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crdt::map::ReplicatedMap;
 
     const INCARNATION: Incarnation = Incarnation { node: 3, bits: 0xabc };
     const POSITION: EventPosition = EventPosition { incarnation: INCARNATION, next: 9 };

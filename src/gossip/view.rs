@@ -1,6 +1,6 @@
 //! A read-only copy of what a node shows after one step.
 //!
-//! A runtime locks the [`Core`](crate::Core) during a step. It can publish a [`View`] at the end of
+//! A runtime locks the [`Core`] during a step. It can publish a [`View`] at the end of
 //! each, so that lookups and lists need no lock. The maps of a view share their nodes with those of
 //! the core, which copies only the nodes that it changes afterwards.
 
@@ -8,24 +8,37 @@ use quorate_api::{Query, QueryResult, Reply};
 
 use crate::clock::Now;
 use crate::contacts::ContactSummary;
+use crate::core::Core;
 use crate::crdt::queries::ShownGrants;
 use crate::crdt::version_vector::{Baselines, VersionVector};
 use crate::revision::{self, EventPosition};
 
 /// The entries of a node at the end of one step, with the facts that a response reports about them.
 pub struct View {
-    pub(crate) grants: ShownGrants,
-    pub(crate) version: VersionVector,
-    pub(crate) baselines: Baselines,
+    grants: ShownGrants,
+    version: VersionVector,
+    baselines: Baselines,
     /// The position of a watch that begins with these entries, if there is one.
-    pub(crate) position: Option<EventPosition>,
-    pub(crate) contacts: ContactSummary,
+    position: Option<EventPosition>,
+    contacts: ContactSummary,
     /// True if the node had finished starting. Do not use the entries otherwise.
     pub is_serving: bool,
 }
 
 impl View {
-    /// Evaluates a query for names or groups like [`Core::query`](crate::Core::query). A view has
+    /// Copies what a core shows. The time that this takes does not depend on the number of entries.
+    pub fn of(core: &Core) -> Self {
+        Self {
+            grants: ShownGrants::of(&core.map().grants),
+            version: core.version().clone(),
+            baselines: core.map().closed.clone(),
+            position: core.position().of_entries(core.map()),
+            contacts: core.contacts().summary(),
+            is_serving: core.is_serving(),
+        }
+    }
+
+    /// Evaluates a query for names or groups like [`Core::query`]. A view has
     /// no timers, so a query for leases finds none.
     pub fn query(&self, query: &Query, include_hidden: bool) -> QueryResult {
         self.grants.query(query, include_hidden)

@@ -36,7 +36,6 @@ use super::entries::{DigestedGrant, GrantSlot, ShownEntry, revision};
 use super::lease_grants::{BoundGrant, BoundGrants, LeaseDigests};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
-use super::queries::ShownGrants;
 use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
@@ -137,15 +136,6 @@ impl GrantTable {
 
     pub fn groups(&self) -> &OrdMap<Group, GroupMembers> {
         &self.groups
-    }
-
-    /// Returns a copy of all that lookups read, which shares its memory with this table.
-    pub fn shown(&self) -> ShownGrants {
-        ShownGrants {
-            names: self.names.clone(),
-            groups: self.groups.clone(),
-            visibility: self.visibility.clone(),
-        }
     }
 
     /// Returns the grants of this holder's key, including those of other owners of the name.

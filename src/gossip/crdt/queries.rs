@@ -11,17 +11,26 @@ use quorate_api::{
 };
 
 use super::entries::{GrantSlot, ShownEntry};
-use super::grants::GroupMembers;
+use super::grants::{GrantTable, GroupMembers};
 use super::visibility::Visibility;
 
-/// The parts of a [`GrantTable`](super::grants::GrantTable) that decide which entries are shown.
+/// The parts of a [`GrantTable`] that decide which entries are shown.
 pub struct ShownGrants {
-    pub(super) names: OrdMap<Name, GrantSlot>,
-    pub(super) groups: OrdMap<Group, GroupMembers>,
-    pub(super) visibility: Visibility,
+    names: OrdMap<Name, GrantSlot>,
+    groups: OrdMap<Group, GroupMembers>,
+    visibility: Visibility,
 }
 
 impl ShownGrants {
+    /// Returns a copy that shares its memory with the table.
+    pub fn of(table: &GrantTable) -> Self {
+        Self {
+            names: table.names().clone(),
+            groups: table.groups().clone(),
+            visibility: table.visibility.clone(),
+        }
+    }
+
     /// Evaluates a query. Lease queries need the timers, so the caller must handle them itself.
     /// Here they find nothing.
     pub fn query(&self, query: &Query, include_hidden: bool) -> QueryResult {

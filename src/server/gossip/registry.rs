@@ -31,6 +31,8 @@ use quorate_api::{
     META_LEN_MAX, Mode, Name, Outcome, Position, Query, QueryResult, Rejection, Reply, Revision,
     Token, WatchRequest,
 };
+#[cfg(feature = "injected-bugs")]
+use quorate_gossip::insight;
 use quorate_gossip::{
     Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector, catch_up_ms_max,
     must_catch_up,
@@ -490,17 +492,18 @@ impl GossipRegistry {
         read: impl FnOnce(&dyn Fn(&Query) -> QueryResult) -> T,
     ) -> Reply<T> {
         let view = self.runtime.view();
+        let include_hidden = options.include_hidden;
         let value = read(&|query| {
-            let result = view.query(query, options.include_hidden);
+            let result = view.query(query, include_hidden);
             #[cfg(feature = "injected-bugs")]
-            self.runtime.read_core().observe_query(query, options.include_hidden, &result);
+            insight::report_query(&self.runtime.read_core(), query, include_hidden, &result);
             result
         });
 
         let now = self.runtime.now();
         let reply = view.reply(value, now);
         #[cfg(feature = "injected-bugs")]
-        self.runtime.read_core().observe_reply(&reply, now);
+        insight::report_reply(&self.runtime.read_core(), &reply, now);
         reply
     }
 

@@ -121,7 +121,7 @@ impl GossipRuntime {
     ) -> Self {
         let covered_timestamp = AtomicU64::new(mark.durable());
         Self {
-            view: ArcSwap::from_pointee(core.view()),
+            view: ArcSwap::from_pointee(View::of(&core)),
             core: RwLock::new(core),
             started_ms: env.clock.boot_ms(),
             peers: RwLock::default(),
@@ -147,7 +147,7 @@ impl GossipRuntime {
     pub fn change_core<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = self.core.write().expect("no panic while held");
         let result = change(&mut core);
-        let former = self.view.swap(Arc::new(core.view()));
+        let former = self.view.swap(Arc::new(View::of(&core)));
 
         // Freeing the nodes that the change has replaced need not delay the next one.
         drop(core);

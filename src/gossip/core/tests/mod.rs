@@ -1,6 +1,8 @@
 //! Lends the core's private parts to the injected bugs and to the simulation's observer.
 
 use quorate_api::NodeId;
+#[cfg(feature = "injected-bugs")]
+use quorate_api::{Query, QueryResult, Reply};
 
 use super::Core;
 use crate::clock::Now;
@@ -53,4 +55,17 @@ pub(super) fn stepped<'a>(core: &'a Core, now: Now, effects: &'a [Effect]) -> Ob
 #[cfg(feature = "injected-bugs")]
 pub fn leftovers(core: &Core) -> Leftovers {
     Leftovers::find(&core.replica, &core.contacts, &core.exchange, &core.conflicts)
+}
+
+/// Reports a query of a view, so that the observer can compare it with the core.
+#[cfg(feature = "injected-bugs")]
+pub fn report_query(core: &Core, query: &Query, include_hidden: bool, result: &QueryResult) {
+    observe!(core.replica, Queried { query, include_hidden, result });
+}
+
+/// Reports the reply of a view, so that the observer can compare it with the core.
+#[cfg(feature = "injected-bugs")]
+pub fn report_reply<T>(core: &Core, reply: &Reply<T>, now: Now) {
+    observe!(core.replica, Revision(&reply.revision));
+    observe!(core.replica, Provenance(&reply.provenance, now));
 }
