@@ -9,6 +9,7 @@ use quorate_referee::{
     check_runs, compare, decides, system_named,
 };
 use serde_json::Value;
+use test_support::browser::BROWSERS;
 use test_support::temporary;
 use tokio::sync::{Mutex, watch};
 
@@ -125,6 +126,8 @@ pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges() {
+    // Two browsers could stall the referee for so long that its verdict would be unknown.
+    let _no_browsers = BROWSERS.write().await;
     let run = Run { systems: &["cp", "ap"], nodes: 5, seconds: 14, faults: "halves", seed: 1 };
     let (findings, verdict) = run.checked().await;
     let cp = &findings[0];
