@@ -1,8 +1,8 @@
 //! A read-only copy of what a node shows after one step.
 //!
-//! A runtime locks the [`Core`] during a step. It can publish a [`View`] at the end of
-//! each, so that lookups and lists need no lock. The maps of a view share their nodes with those of
-//! the core, which copies only the nodes that it changes afterwards.
+//! A runtime locks the [`Core`] during a step. It can publish a [`View`] at the end of each, so
+//! that lookups and lists need no lock. The maps of a view share their nodes with those of the
+//! core, which copies only the nodes that it changes afterwards.
 
 use quorate_api::{Query, QueryResult, Reply};
 
@@ -38,8 +38,8 @@ impl View {
         }
     }
 
-    /// Evaluates a query for names or groups like [`Core::query`]. A view has
-    /// no timers, so a query for leases finds none.
+    /// Evaluates a query for names or groups like [`Core::query`]. A view has no timers, so a
+    /// query for leases finds none.
     pub fn query(&self, query: &Query, include_hidden: bool) -> QueryResult {
         self.grants.query(query, include_hidden)
     }

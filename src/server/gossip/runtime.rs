@@ -6,7 +6,7 @@
 //! such as "send this message", which [`GossipRuntime::step`] carries out:
 //!
 //! ```text
-//! lock the core -> run the step -> append its events to the feed -> publish a view
+//! lock the core -> run the step -> publish a view -> append the step's events to the feed
 //! unlock        -> wake the watchers -> send messages, and wake the waiting requests
 //! ```
 //!
@@ -144,15 +144,10 @@ impl GossipRuntime {
 
     /// Changes the core, and publishes its view. A change that has effects or events needs
     /// [`Self::step`] instead.
-    pub fn change_core<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
+    pub fn change_core(&self, change: impl FnOnce(&mut Core)) {
         let mut core = self.core.write().expect("no panic while held");
-        let result = change(&mut core);
-        let former = self.view.swap(Arc::new(View::of(&core)));
-
-        // Freeing the nodes that the change has replaced need not delay the next one.
-        drop(core);
-        drop(former);
-        result
+        change(&mut core);
+        self.view.store(Arc::new(View::of(&core)));
     }
 
     /// Returns the entries as the last change has left them, without waiting for the current one.
@@ -182,17 +177,21 @@ impl GossipRuntime {
     /// Does one step of the core, and carries out its effects.
     pub fn step<T>(self: &Arc<Self>, work: impl FnOnce(&mut Core, Now, &mut Effects) -> T) -> T {
         let mut effects = Effects::new();
-        let (result, has_events) = self.change_core(|core| {
+        let (result, has_events) = {
+            let mut core = self.core.write().expect("no panic while held");
             let result = core.step(self.now(), &mut effects, work);
-
             let events = core.take_events();
+
+            // The view comes first, because a watcher that is awake finds an event immediately.
+            self.view.store(Arc::new(View::of(&core)));
+
             let has_events = !events.is_empty();
             if has_events {
                 // Append under the lock, so that the feed and the core agree on the event numbers.
                 self.feed.append(events);
             }
             (result, has_events)
-        });
+        };
 
         // Watchers and peers are notified only now that the core is unlocked.
         if has_events {
