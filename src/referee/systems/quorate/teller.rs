@@ -98,12 +98,8 @@ impl Teller {
     }
 
     fn join(&self, account: String, balance: i64) -> Action {
-        let mut request = self.client.join(&self.bank, account);
-        if balance != 0 {
-            request =
-                request.meta(Meta::encode(&Account { balance }).expect("it is a small object"));
-        }
-        request.action().expect("the name is valid")
+        let meta = Meta::encode(&Account { balance }).expect("it is a small object");
+        self.client.join(&self.bank, account).meta(meta).action().expect("the name is valid")
     }
 
     /// Audits the copy that a watch keeps in each state, whereas a `LocalCopy` could skip some.
